@@ -34,7 +34,13 @@ MOST_ARRAYS, MOST_DEPTH = 2, 4
 
 _POSITIONS = {"reduce_scatter": [3], "allgather": [2], "gather": [4], "scatter": [4], "alltoall": [3, 4]}
 _POSITIONS |= {f"start_{name}": positions for name, positions in _POSITIONS.items()}
-_POSITIONS |= {"_run": [6, 8], "_start": [6, 8], "Reduce_scatter": [3], "Ireduce_scatter": [3]}
+_POSITIONS |= {
+    "_run": [6, 8],
+    "_start": [6, 8],
+    "Reduce_scatter": [3],
+    "Ireduce_scatter": [3],
+    "Reduce_scatter_init": [3],
+}
 
 COUNTS = {name: frozenset((*at, "counts", "received_counts", "recvcounts")) for name, at in _POSITIONS.items()}
 """The positions and keywords of a method's arguments that are counts, and never buffers. Its name is at position 0."""

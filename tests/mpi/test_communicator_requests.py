@@ -209,3 +209,24 @@ def test_nonblocking_calls_of_two_communicators_start_in_any_order(mpi):
     assert data[0][0] == data[1][0] == mpi.COMM_WORLD.size
     for comm in comms:
         comm.calls.close()
+
+
+def test_persistent_calls_that_the_cache_knows_are_compared_and_follow_shared_memory(mpi):
+    comm = Communicator(mpi.COMM_WORLD.Dup())
+
+    def kind_of_request(count):
+        data = np.ones(count)
+        request = comm.Allreduce_init(mpi.IN_PLACE, data)
+        request.Start()
+        request.Wait()
+        request.Free()
+        assert (data == comm.size).all()
+        return type(request)
+
+    if comm.calls.world.shared is not None:
+        assert {kind_of_request(count) for count in (5000, 5000, 5001, 5002, 5003, 5000)} == {mpi.Prequest}
+        with pytest.raises(mpitrain.CollectiveMismatch, match="plan of allreduce"):
+            kind_of_request(5001 if comm.rank else 5000)
+        comm.empty(1)
+        assert kind_of_request(5000) is not mpi.Prequest
+    comm.Free()

@@ -19,8 +19,8 @@ import numpy as np
 from mpitrain.base.scalars import native
 from mpitrain.engines.communicator.choice import Algorithms, algorithms_of
 from mpitrain.engines.communicator.describe import COLLECTIVES, begun
-from mpitrain.engines.communicator.dispatch import Dispatch
-from mpitrain.engines.communicator.methods import Method, announced, cached, persistent
+from mpitrain.engines.communicator.dispatch import PERSISTENT, Dispatch
+from mpitrain.engines.communicator.methods import Method, announced, cached
 from mpitrain.engines.communicator.receives import RECEIVES
 from mpitrain.engines.mpi.bounded import OVERRUNS
 from mpitrain.engines.mpi.start import MPI
@@ -32,7 +32,7 @@ from mpitrain.world import AlgorithmLike
 ULFM = "OMPI_MCA_mpi_ft_enable"
 """What `mpirun --with-ft ulfm` sets."""
 
-CACHED = (*COLLECTIVES, *map(begun, COLLECTIVES))
+CACHED = (*COLLECTIVES, *map(begun, COLLECTIVES), *PERSISTENT)
 """The methods that go straight to the cache of calls."""
 
 NEIGHBOURS = (
@@ -272,10 +272,8 @@ def _constructor(library: Method) -> Method:
     return method
 
 
-for name, described in COLLECTIVES.items():
+for name in CACHED:
     setattr(Communicator, name, cached(name))
-    setattr(Communicator, begun(name), cached(begun(name)))
-    setattr(Communicator, f"{name}_init", persistent(f"{name}_init", described))
 Communicator.Alltoallw = announced("Alltoallw")  # type: ignore[method-assign]
 for name in NEIGHBOURS:
     setattr(Topology, name, announced(name, MPI.Topocomm))

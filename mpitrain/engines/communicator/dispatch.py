@@ -17,10 +17,11 @@ from mpitrain.engines.communicator.calls import Calls
 from mpitrain.engines.communicator.choice import AUTO, BY_LIBRARY
 from mpitrain.engines.communicator.describe import COLLECTIVES, Bound, Description, begun
 from mpitrain.engines.communicator.memory import Region
+from mpitrain.engines.communicator.methods import without_hints
 from mpitrain.engines.communicator.operations import name_of
 from mpitrain.engines.communicator.requests import AnnouncedRequest, CollectiveRequest, Run
 from mpitrain.engines.executor.routines import Announcer, Collective, Routine, TableCheck
-from mpitrain.engines.formulas import least, most
+from mpitrain.engines.formulas import NoFormula, least, most
 from mpitrain.engines.mpi.progress_thread import WORKS
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.mpi.world import MPIWorld
@@ -32,6 +33,9 @@ from mpitrain.world import AlgorithmLike, Work
 
 BLOCKING_NAMES = {begun(name): name for name in COLLECTIVES}
 """By the names of the nonblocking methods."""
+
+PERSISTENT = {f"{name}_init": describe for name, describe in COLLECTIVES.items()}
+"""What describes each persistent method's call."""
 
 CONSTANTS = frozenset(id(each) for each in vars(MPI).values() if isinstance(each, MPI.Op | MPI.Datatype))
 """The identities of MPI's own operations and datatypes. Others may be freed."""
@@ -91,10 +95,10 @@ class Dispatch(Calls):
         nobody_moves = started and self._library_starts and description.library
         return nobody_moves or self._way(description, kept, started) is BY_LIBRARY
 
-    def compare_plan(self, description: Description) -> None:
-        """Compare a persistent call of the library. Collective."""
-        if self.world.check is not None:
-            self.world.check.agree(self._signature(description, "plan of "))
+    def empty(self, count: int, dtype: Any) -> np.ndarray:
+        if not self.choices.lent:
+            self.cache.clear()  # some of the library's persistent calls become ours
+        return super().empty(count, dtype)
 
     def announce(self, name: str, root: Any = None, op: Any = None) -> None:
         """Compare the name, root and operation of a call of the library. On one node this waits for no other rank."""
@@ -108,6 +112,8 @@ class Dispatch(Calls):
             return self._remembered(key, self._announcing(*args))(arrays, args, named)
         if self._revoked:
             return self._by_library(name, args, named)
+        if name in PERSISTENT:
+            return self._first_persistent(key, arrays, given, named)
         started = name in BLOCKING_NAMES
         description = self.described(name, COLLECTIVES[BLOCKING_NAMES.get(name, name)], args, named)
         if not _key_tells_all(description, arrays, (*args, *named.values())):
@@ -137,9 +143,24 @@ class Dispatch(Calls):
         routine.run(source, target)
         return routine.engine.linger()
 
+    def _first_persistent(self, key: Any, arrays: list[np.ndarray], given: Arguments, named: Mapping[str, Any]) -> Any:
+        """Make a persistent request. Only how the library makes one is remembered."""
+        name, args = given[0], given[1:]
+        description = self.described(name, PERSISTENT[name], *without_hints(args, named))
+        if not self.by_library(description, kept=True):
+            return self.keep(description)
+        if not _key_tells_all(description, arrays, (*args, *named.values())):
+            key = None
+        return self._remembered(key, self._blocking(name, description, "plan of "))(arrays, given, named)
+
     def _prepare(self, arrays: list[np.ndarray], given: Arguments, named: Mapping[str, Any]) -> Entry:
         """Return the entry of a call that has a shortcut, and do not make the call."""
         name, started = given[0], given[0] in BLOCKING_NAMES
+        if name in PERSISTENT:
+            description = PERSISTENT[name](self._place, *given[1:], **without_hints((), named)[1])
+            if not self.by_library(description, kept=True):
+                raise NoFormula
+            return self._blocking(name, description, "plan of ")
         description = COLLECTIVES[BLOCKING_NAMES.get(name, name)](self._place, *given[1:], **named)
         if self.by_library(description, started=started):
             return self._starting(name, description) if started else self._blocking(name, description)
@@ -211,19 +232,20 @@ class Dispatch(Calls):
         signature = Signature.of(verb + description.collective, arguments)
         return replace(signature, exchanged=description.exchanged, rank=self._place.rank, element=description.element)
 
-    def _blocking(self, name: str, description: Description) -> Entry:
+    def _blocking(self, name: str, description: Description, verb: str = "") -> Entry:
         """Return how the library makes a blocking call, once the ranks have compared it."""
-        world, note, signature = self.world, self.notes[name], self._signature(description)
+        world, note, signature = self.world, self.notes[name], self._signature(description, verb)
         routine = Routine(world.executor, signature, note, name)
 
-        def again(arrays: object, args: Arguments, named: Mapping[str, Any]) -> None:
+        def again(arrays: object, args: Arguments, named: Mapping[str, Any]) -> Any:
             noted = note.begin()
             try:
                 routine.finish(routine.staged_run(None, None, RECORDER.site_of(noted)))
-                self._by_library(name, args[1:], named)
+                result = self._by_library(name, args[1:], named)
             finally:
                 note.end(noted)
             routine.engine.channel.raise_earlier()
+            return result
 
         return Entry(again, routine.shortcut(Outcome(then=getattr(self._place.comm, name))), routine)
 

@@ -1,15 +1,14 @@
-"""mpi4py's methods of one collective. Persistent ones make a plan; the others go to the cache of calls.
+"""mpi4py's methods of one collective. They go to the cache of calls.
 
 Where the MPI library makes a call, mpi4py's own method gets the caller's own arguments, so that nothing is lost.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import wraps
 from typing import Any
 
 import numpy as np
 
-from mpitrain.engines.communicator.describe import Describe
 from mpitrain.engines.mpi.start import MPI
 
 Method = Callable[..., Any]
@@ -31,7 +30,7 @@ def size_of(spec: Any) -> int:
 
 
 def cached(name: str) -> Method:
-    """Return a blocking or a nonblocking method."""
+    """Return a blocking, a nonblocking or a persistent method."""
     library = getattr(MPI.Intracomm, name)
 
     @wraps(library)
@@ -63,23 +62,7 @@ def announced(name: str, kind: type = MPI.Intracomm) -> Method:
     return method
 
 
-def without_hints(args: tuple[Any, ...], named: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+def without_hints(args: tuple[Any, ...], named: Mapping[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
     """The arguments of a persistent call but for its `info`, the last one."""
     given = isinstance(args[-1], MPI.Info) if args else False
     return args[:-1] if given else args, {name: value for name, value in named.items() if name != "info"}
-
-
-def persistent(name: str, described: Describe) -> Method:
-    library = getattr(MPI.Intracomm, name)
-
-    @wraps(library)
-    def method(self: Any, *args: Any, **named: Any) -> MPI.Prequest:
-        calls = self.calls
-        if calls is not None:
-            description = calls.described(name, described, *without_hints(args, named))
-            if not calls.by_library(description, kept=True):
-                return calls.keep(description)
-            calls.compare_plan(description)
-        return library(self, *args, **named)
-
-    return method
