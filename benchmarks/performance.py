@@ -184,7 +184,9 @@ def draw_dots(name: str, panels: Mapping[str, Dots], label: str, ticks: Sequence
 
     rows = next(iter(panels.values()))
     figure = Figure(figsize=(7.5, 2 + len(rows) / 4), layout="constrained")
-    for axes, title in zip(figure.subplots(1, len(panels), sharey=True, squeeze=False)[0], panels, strict=True):
+    for axes, title in zip(
+        figure.subplots(1, len(panels), sharex=True, sharey=True, squeeze=False)[0], panels, strict=True
+    ):
         for row, own in enumerate(panels[title].values()):
             found = sorted(own)
             heights = [row + (place * 3 % 7 - 3) / 11 for place in range(len(found))]  # so neighbours do not overlap
