@@ -40,10 +40,11 @@ def band_of(collective: str, nbytes: int, tuning: Tuning) -> int:
     """Return the width in bytes of the band of sizes around `nbytes`, for which calls without a plan choose alike.
 
     A band ends at a multiple of its width. It is an octave where the default tables decide, else a quarter of one.
+    The smallest sizes are one band: their time is that of the messages' latency.
     """
     by_default = tuning.place.nodes == 1 and collective not in tuning.measured
     top = 1 << max(nbytes - 1, 0).bit_length()
-    return max(top // 2, KIB) if by_default else max(top // 8, 128)
+    return max(top // 2, KIB) if by_default else max(top // 8, 2 * KIB)
 
 
 @native_arguments
