@@ -151,6 +151,7 @@ class StagedWork(EngineWork):
     def end(self) -> None:
         if self._error is not None:
             self._plan.fail()
+        self._plan.work = None  # no cycle keeps a dropped plan
         super().end()
 
     def _advance(self) -> None:

@@ -44,6 +44,10 @@ class EnginePlan(Plan):
         """Start, with the lock of `progress`."""
         raise NotImplementedError
 
+    def for_program(self) -> Any:
+        """Return what a program gets of a plan that is kept."""
+        return self
+
     def again(self, started: bool) -> Again | None:
         """For a call without a plan: how to make it on other arrays, or to start it there, if that can be done more
         quickly than anew."""

@@ -11,6 +11,7 @@ from dataclasses import replace
 from functools import cached_property, lru_cache, partial
 from operator import index
 from typing import TYPE_CHECKING, Any
+from weakref import WeakValueDictionary
 
 import numpy as np
 
@@ -73,15 +74,16 @@ class ScheduledWorld(World):
         self.messenger = messenger
         self.progress = messenger.progress
         self.closed = False
-        self._plans: list[EnginePlan] = []
+        self._plans: WeakValueDictionary[int, EnginePlan] = WeakValueDictionary()  # a program may drop them
         self._plan_numbers = itertools.count(1)
 
     def close(self) -> None:
         self.progress.wait_for_all()
-        for plan in self._plans:
+        for plan in list(self._plans.values()):
             if not plan.freed:
                 plan.free()
-        self._plans, self.closed = [], True
+        self._plans.clear()
+        self.closed = True
 
     def observe(self, observer: Observer) -> Callable[[], None]:
         return self.progress.observe(observer)
@@ -154,9 +156,9 @@ class ScheduledWorld(World):
             plan = self._plan(call, found, operation, choice, kept)
         plan.called, plan.found = call.called, found
         number = next(self._plan_numbers) if kept else None
-        if kept:  # by its number the watch tells a plan from others that are alike
+        if number is not None:  # by its number the watch tells a plan from others that are alike
             plan.called = Signature.of(collective, {**call.called.arguments, "plan": number})
-            self._plans = [other for other in self._plans if not other.freed] + [plan]
+            self._plans[number], plan = plan, plan.for_program()
         if self.check is not None and self._compares_first(call, operation, kept):
             return self.check.plan(plan, call.called, number)
         return plan

@@ -4,6 +4,7 @@ import gc
 import re
 import time
 import tracemalloc
+import weakref
 
 import numpy as np
 import pytest
@@ -277,3 +278,21 @@ def test_memory_does_not_grow_with_the_sizes(world, comm):
         assert used_after(range(1000, 2990)) - before < 100_000  # a table takes 1,000
     finally:
         tracemalloc.stop()
+
+
+@pytest.mark.thorough(except_for=["auto"])
+def test_a_dropped_plan_frees_its_memory_without_the_garbage_collector(world):
+    gc.disable()
+    try:
+        for number in range(12):
+            data = np.ones(50_000 + number)
+            plan, array = world.plan("allreduce", data), weakref.ref(data)
+            plan.start().wait()
+            run = plan.run
+            del plan, data
+            assert run()[0] == SIZE * SIZE
+            del run
+            assert array() is None
+    finally:
+        gc.enable()
+    assert len(world.executor.channels) <= 4  # the world's, and those that some rank has yet to leave

@@ -4,6 +4,7 @@ The calls of a world share one channel. Each plan has its own, so that plans may
 """
 
 import ctypes
+import weakref
 from collections.abc import Callable
 from copy import copy
 from dataclasses import replace
@@ -27,7 +28,7 @@ from mpitrain.engines.watch.recorder import RECORDER, Note
 from mpitrain.engines.watch.signature import Signature
 from mpitrain.engines.watch.sites import call_site
 from mpitrain.errors import CollectiveMismatch
-from mpitrain.world import Operation, Work
+from mpitrain.world import Operation, Plan, Work
 
 BRIEF = 20_000
 """Nanoseconds that an executor waits in one place if other works need moving on."""
@@ -91,6 +92,10 @@ class Engine:
         channel.leave(failed)
         if channel not in self._freed:
             self._freed.append(channel)
+
+    def drop(self, channel: Channel) -> None:
+        """Note that a plan is gone, which may happen in any thread. This rank leaves its channel with the next plan."""
+        self._freed.append(channel)
 
     def forget_freed(self) -> None:
         """Give back the memory of the channels that all ranks have left."""
@@ -194,7 +199,7 @@ class Announcer(Routine):
 class Collective(Routine):
     """A collective of one shape, prepared for any arrays. If it only starts, `as_request` may wrap its works."""
 
-    result = None
+    result = work = None
     as_request: Callable[[Work], Any] | None = None
 
     def __init__(self, engine: Engine, table: Table, shape: Shape, operation: Operation, called: Signature):
@@ -288,6 +293,8 @@ class Collective(Routine):
 class TablePlan(ReplayedPlan):
     """A collective bound to its arrays. `run` is the pattern of its runs; a plan that is kept has its own channel."""
 
+    _when_dropped: Any
+
     def __init__(self, routine: Collective, channel: Channel, run: Run, why: str, result: Any):
         super().__init__(routine.progress, routine.operation, why, result, routine.note)
         self.routine, self.executor, self.channel, self.called = routine, routine.engine, channel, routine.called
@@ -305,17 +312,22 @@ class TablePlan(ReplayedPlan):
         engine, run = routine.engine, routine.new_run(call.array, call.received, b"")
         run.announcement = announcement_of(Signature("plan", {}), engine.size)
         plan = cls(routine, routine.own_channel(run, call), run, why, call.result)
-        shortcut = plan.channel.shortcut(run, routine.note, engine.patience, plan._resume, Outcome(0, 1))
-        if shortcut is not None:
-            progress = plan.progress
-            state = plan.result, progress.under_way, progress.observers, run.input, run.output
-            vars(plan)["run"] = native.bound("run", ctypes.addressof(shortcut), plan.run, *state, shortcut)
-            outcome = Outcome(0, 1, finished=lambda _, seconds: FinishedWork(routine, call.result, seconds))
-            patience = engine.patience_at_start(call.nbytes)
-            shortcut = plan.channel.shortcut(run, routine.note, patience, plan._adopt, outcome)
-            assert shortcut is not None
-            vars(plan)["start"] = native.bound("run", ctypes.addressof(shortcut), plan.start, *state, shortcut)
+        plan._when_dropped = weakref.finalize(plan, engine.drop, plan.channel)
+        plan._when_dropped.atexit = False
         return plan
+
+    def for_program(self) -> Plan:
+        run, routine, engine, progress, result = self._pattern, self.routine, self.executor, self.progress, self.result
+        shortcut = self.channel.shortcut(run, routine.note, engine.patience, self._resume, Outcome(0, 1))
+        outcome = Outcome(0, 1, finished=lambda _, seconds: FinishedWork(routine, result, seconds))
+        patience = engine.patience_at_start(self.operation.nbytes)
+        starting = self.channel.shortcut(run, routine.note, patience, self._adopt, outcome)
+        if shortcut is None or starting is None:
+            return self
+        state = result, progress.under_way, progress.observers, run.input, run.output
+        compiled_run = native.bound("run", ctypes.addressof(shortcut), self.run, *state, shortcut)
+        compiled_start = native.bound("run", ctypes.addressof(starting), self.start, *state, starting)
+        return CompiledPlan(self, compiled_run, compiled_start)
 
     def _adopt(self, source: Array, target: Array, site: bytes, result: None, noted: int) -> EngineWork:
         """Return the work of a run that the shortcut has started."""
@@ -364,8 +376,7 @@ class TablePlan(ReplayedPlan):
     def _leave(self) -> None:
         if self._kept and not self.channel.errors:
             self.channel.errors.append(ValueError())  # which keeps a shortcut that somebody still holds from running
-            vars(self).pop("run", None)
-            vars(self).pop("start", None)
+            self._when_dropped.detach()
             self.executor.free(self.channel, self.failed)
 
     def free(self) -> None:
@@ -373,6 +384,24 @@ class TablePlan(ReplayedPlan):
         self._leave()
         self._pattern, self.work, self.result = Run(self._pattern.table, b"", b""), None, None
         self.freed, self.ready = True, False
+
+
+class CompiledPlan(Plan):
+    """A plan that compiled code runs and starts. Whatever else it is asked, the plan itself answers.
+
+    Those functions refer to the plan. If the plan held them, only the garbage collector could free its arrays.
+    """
+
+    def __init__(self, plan: TablePlan, run: Any, start: Any):
+        self._plan = plan
+        vars(self).update(run=run, start=start)
+
+    def free(self) -> None:
+        self._plan.free()
+        vars(self).update(run=self._plan.run, start=self._plan.start)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._plan, name)
 
 
 class TableWork(EngineWork):
@@ -397,6 +426,7 @@ class TableWork(EngineWork):
             self._error = self._run.error
             if self._error is not None:
                 self._plan.fail()
+            self._plan.work = None  # no cycle keeps a dropped plan
             self.end()
 
 

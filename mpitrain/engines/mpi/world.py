@@ -121,7 +121,7 @@ class MPIWorld(ScheduledWorld):
             self._port.size = 0
             disable(self, ["_check_open"])
             disable(self.messenger, ["test", "wait", "pause"])
-            for plan in self._plans:
+            for plan in self._plans.values():
                 disable(plan, ["run", "start"], ["free"])
             for channel in (*self.executor.channels, *self.wire.channels):
                 disable(channel, ["advance"], ["give_up"])
