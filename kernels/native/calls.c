@@ -437,8 +437,8 @@ static PyObject *take(const Shortcut *s, Arguments *a) {
         return work;
     }
     if (status > DONE) {
-        PyObject *none =
-            PyObject_CallFunctionObjArgs(s->resume, array_of(input), array_of(output), ITEM(site, 1), a->solution, NULL);
+        PyObject *none = PyObject_CallFunctionObjArgs(s->resume, array_of(input), array_of(output), ITEM(site, 1),
+                                                      a->solution, NULL);
         status = none ? DONE : -1;
         if (!none && s->channel->entered) keep_arrays(s->given_up, a);
         Py_XDECREF(none);

@@ -55,7 +55,9 @@ static bool compute(const Step *step, const Step *end, Word *values, Word inputs
             memcpy(result, &(double){a}, sizeof *result);
             break;
         default:
-            *result = step->does == F_LESS ? a < b : step->does == F_AT_MOST ? a <= b : (a == b) == (step->does == F_EQUAL);
+            *result = step->does == F_LESS      ? a < b
+                      : step->does == F_AT_MOST ? a <= b
+                                                : (a == b) == (step->does == F_EQUAL);
             if (!*result) return false;
         }
     }

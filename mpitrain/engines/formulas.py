@@ -157,7 +157,7 @@ def pinned(number: Any) -> int:
     return value_of(number)
 
 
-def index(number: Any) -> int:
+def index(number: Any) -> Any:
     """Return what `operator.index` returns; a symbol as it is."""
     return number if type(number) is Symbol else operator.index(number)
 
@@ -181,7 +181,7 @@ def hashed(seed: int, *numbers: int) -> int:
     return reduce(lambda first, second: _apply(HASH, first, second), numbers, seed)
 
 
-def float_bits(number: float) -> int:
+def float_bits(number: Any) -> int:
     """Return the word that holds a number as a double."""
     return _apply(FLOAT, number, 0) if type(number) is Symbol or number else 0
 
@@ -192,7 +192,7 @@ class Template(bytes):
     symbols: dict[int, Symbol]
 
 
-def pack(words: Sequence[int]) -> bytes:
+def pack(words: Sequence[Any]) -> bytes:
     """Return integers as words of 8 bytes: a `Template` if some are symbols."""
     if Symbol not in map(type, words):
         return array("q", words).tobytes()

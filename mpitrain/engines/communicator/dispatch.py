@@ -155,7 +155,7 @@ class Dispatch(Calls):
 
     def _prepare(self, arrays: list[np.ndarray], given: Arguments, named: Mapping[str, Any]) -> Entry:
         """Return the entry of a call that has a shortcut, and do not make the call."""
-        name, started = given[0], given[0] in BLOCKING_NAMES
+        name, started = cast(str, given[0]), given[0] in BLOCKING_NAMES
         if name in PERSISTENT:
             description = PERSISTENT[name](self._place, *given[1:], **without_hints((), named)[1])
             if not self.by_library(description, kept=True):
