@@ -436,14 +436,14 @@ static PyObject *take(const Shortcut *s, Arguments *a) {
         Py_DECREF(site);
         return work;
     }
+    PyObject *rest = status == DONE ? Py_NewRef(Py_None) : NULL;
     if (status > DONE) {
-        PyObject *none = PyObject_CallFunctionObjArgs(s->resume, array_of(input), array_of(output), ITEM(site, 1),
-                                                      a->solution, NULL);
-        status = none ? DONE : -1;
-        if (!none && s->channel->entered) keep_arrays(s->given_up, a);
-        Py_XDECREF(none);
+        rest = PyObject_CallFunctionObjArgs(s->resume, array_of(input), array_of(output), ITEM(site, 1), a->solution,
+                                            NULL);
+        if (!rest && s->channel->entered) keep_arrays(s->given_up, a);
     }
-    PyObject *result = status == DONE ? result_of(s, a) : NULL;
+    PyObject *result = !rest ? NULL : rest == Py_None ? result_of(s, a) : call_python(rest, NULL, a);
+    Py_XDECREF(rest);
     if (at >= 0) s->note->cursor->ring[at + ENTRY_WORDS - 1] = time_ns();
     Py_DECREF(site);
     return result;

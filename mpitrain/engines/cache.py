@@ -85,6 +85,7 @@ class Shortcut(ctypes.Structure):
     It is taken while no work is under way, nobody observes, and the `channel` has no `queue` and no `errors`. It has
     the call's `offering`, or None. If the executor returns before the call is done, `resume` does the rest. If that
     raises before it can end the call, the arrays go into the list `given_up`: a message may still arrive in them.
+    If it returns a function, that takes the place of `then`.
     Of a call that only starts, `resume` also gets the result and the entry of the flight record, and returns the work.
     """
 

@@ -1,6 +1,7 @@
 """Calls of sizes that were never seen: made by formulas, with the bits, checks and records of any other call."""
 
 import gc
+import os
 import re
 import time
 import tracemalloc
@@ -172,6 +173,28 @@ def test_few_of_many_sizes_need_a_table_from_python(world, comm, monkeypatch):
     assert len(built) <= len(made)  # of 16 times as many calls
 
 
+@compiled
+@several
+@pytest.mark.thorough
+@pytest.mark.parametrize("engine", ["nodes"], indirect=True)
+def test_started_calls_of_the_library_have_formulas_and_wait_for_no_late_rank(comm, monkeypatch):
+    built, cache, tally = [], comm.calls.cache, comm.calls.world.progress.tally
+    monkeypatch.setattr(cache, "remember", lambda *entry, keep=cache.remember: (built.append(1), keep(*entry)))
+    before = tally.collectives
+    for n in range(100, 120):
+        whole, late = np.empty(n * SIZE), n % (SIZE + 1)
+        if late == RANK:  # it starts only once all others have
+            for _ in range(LAST):
+                PLAIN.recv()
+        request = comm.Igatherv(numbers(n), [whole, [n] * SIZE], root=LAST)
+        if RANK != late < SIZE:
+            PLAIN.send(None, late)
+        request.Wait()
+        PLAIN.Barrier()
+        assert not ODD or np.array_equal(whole, np.concatenate([numbers(n, rank) for rank in range(SIZE)]))
+    assert len(built) <= 3 and tally.collectives == before + 20
+
+
 @pytest.mark.thorough
 @pytest.mark.parametrize("hindrance", ["a late rank", "a work under way", "arrays of the world", "an op of NumPy"])
 def test_python_takes_over_a_call_of_a_new_size(world, hindrance):
@@ -222,6 +245,7 @@ DISAGREEMENTS = {
     "alltoall": lambda world, comm, n, odd: world.alltoall(np.ones(n * SIZE), None, [n] * SIZE, [n + odd] + [n] * LAST),
     "Allgather": lambda world, comm, n, odd: comm.Allgather(np.ones(n + odd), np.ones((n + odd) * SIZE)),
     "Gatherv": lambda world, comm, n, odd: comm.Gatherv(np.ones(n + odd), [np.ones(n * SIZE), [n] * SIZE]),
+    "Iscatterv": lambda world, comm, n, odd: comm.Iscatterv([np.ones(n * SIZE), [n] * SIZE], np.ones(n + odd)).Wait(),
 }
 
 
@@ -230,6 +254,8 @@ DISAGREEMENTS = {
 @pytest.mark.parametrize("engine", ["auto", "nodes"], indirect=True)
 @pytest.mark.parametrize("name", DISAGREEMENTS)
 def test_ranks_that_disagree_get_the_message_of_a_first_call(engine, name):
+    if name == "Iscatterv" and "MPITRAIN_RANKS_PER_NODE" not in os.environ:
+        pytest.skip("on one node the library starts the call before the ranks have compared it")
     messages = []
     for earlier in (0, 6):
         world, comm = MPIWorld(PLAIN), mpitrain.Communicator(PLAIN)

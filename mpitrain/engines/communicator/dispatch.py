@@ -255,8 +255,9 @@ class Dispatch(Calls):
         signature = self._signature(description, "start_")
         check = self.world.check
         if shared is None and check is not None and (check.every or not self._library_starts):
-            meeting = Routine(self.world.executor, signature, note)
-            return Entry(lambda arrays, args, named: self._start_once_compared(name, args[1:], named, meeting))
+            meeting = _Meeting(self.world.executor, signature, note, partial(self._start_once_compared, name))
+            outcome = Outcome(then=getattr(self.world.library_comm, name))
+            return Entry(meeting.start, meeting.shortcut(outcome), meeting)
         routine = _Starter(self.world.executor, signature, note, self._out_of_step)
 
         def library(*args: Any, **named: Any) -> Any:
@@ -272,12 +273,9 @@ class Dispatch(Calls):
 
         return Entry(again, routine.shortcut(Outcome(then=library)), routine)
 
-    def _start_once_compared(
-        self, name: str, args: Arguments, named: Mapping[str, Any], meeting: Routine
-    ) -> MPI.Request:
+    def _start_once_compared(self, name: str, meeting: Routine, begun: bool, /, *args: Any, **named: Any) -> Any:
         """Compare a nonblocking call by messages, if need be in the background, and then let the library start it."""
-        if cast(TableCheck, self.world.check).agrees_at_once(meeting):
-            meeting.note.end(meeting.note.begin())
+        if cast(TableCheck, self.world.check).agrees_at_once(meeting, begun):
             return getattr(self.world.library_comm, name)(*args, **named)
         plan = self.world.plan_of_method(name, args, named, meeting.called)
         return self._request_of(plan.start())
@@ -315,6 +313,20 @@ class _Starter(Announcer):
         except CollectiveMismatch:
             self._refused()
             raise
+
+
+class _Meeting(Routine):
+    """Compares a nonblocking call of the library by messages. Unless a shortcut does that at once, `go_on` does."""
+
+    def __init__(self, engine: Any, signature: Signature, note: Note, go_on: Any):
+        super().__init__(engine, signature, note)
+        self.patience, self._go_on = engine.patience_at_start(0), go_on
+
+    def start(self, arrays: object, args: Arguments, named: Mapping[str, Any]) -> Any:
+        return self._go_on(self, False, *args[1:], **named)
+
+    def resume(self, *_: object) -> Any:
+        return partial(self._go_on, self, True)
 
 
 def _are_equal(counts: list[int] | None) -> bool:

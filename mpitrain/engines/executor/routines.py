@@ -450,17 +450,26 @@ class TableCheck(Check):
             self._engine.progress.tally.collectives += 1
             raise
 
-    def agrees_at_once(self, routine: Routine) -> bool:
-        """Compare a call that only starts, and return True if that ends at once. Else `comparison` must follow."""
+    def agrees_at_once(self, routine: Routine, begun: bool) -> bool:
+        """Compare a call that only starts, and return True if that ends at once. Else `comparison` must follow.
+
+        A shortcut may have noted and `begun` the call.
+        """
         engine = self._engine
-        if engine.progress.under_way or engine.channel.queue:
+        if not begun and (engine.progress.under_way or engine.channel.queue):
             return False
-        engine.channel.queue.append(run := routine.staged_run(None, None, RECORDER.caller()))
+        run = routine.staged_run(None, None, RECORDER.caller())
+        run.number = engine.channel.state.call if begun else 0
+        engine.channel.queue.append(run)
         try:
-            agrees = engine.channel.advance(run, engine.patience_at_start(0)) and run.error is None
+            agrees = engine.channel.advance(run, routine.patience) and run.error is None
         except BaseException:
             engine.channel.give_up(run)
             raise
+        if agrees and not begun:
+            routine.note.end(routine.note.begin())
+        elif begun and not agrees:
+            engine.progress.tally.collectives -= 1  # it is counted again as it is compared
         self._begun = None if agrees else run
         return agrees
 
