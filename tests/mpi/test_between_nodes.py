@@ -126,6 +126,23 @@ def test_a_hierarchical_algorithm_sends_no_message_within_a_node(world_of):
     assert any(row.does == POST for row in rows) == (world.node_size > 1)
 
 
+@pytest.mark.thorough
+@pytest.mark.parametrize("algorithm", ["linear", "pairwise"])
+@pytest.mark.parametrize("segment", [240, None])
+def test_a_short_block_of_an_alltoall_with_counts_travels_in_the_greeting(world_of, algorithm, segment):
+    world, random = world_of(1, segment), np.random.default_rng(0)
+    limit = min(world.wire.geometry.link.frame, tables.GREETING_BYTES // world.size, segment or 1 << 30)
+    for _ in range(30):
+        pairs = random.choice([0, 1, 192, 193, limit, limit + 1, limit + 16, 3 * limit], (world.size, world.size))
+        given, wanted = pairs[world.rank].tolist(), pairs[:, world.rank].tolist()
+        data = np.random.default_rng(world.rank).integers(0, 256, sum(given), np.uint8)
+        expected = np.concatenate(MPI.COMM_WORLD.alltoall(np.split(data, np.cumsum(given)[:-1])))
+        assert np.array_equal(world.alltoall(data, None, given, wanted, algorithm=algorithm), expected)
+    counts = [3] * world.size
+    plan = world.plan("alltoall", np.ones(3 * world.size), counts=counts, received_counts=counts, algorithm=algorithm)
+    assert not any(row.does == SEND and row.value for row in plan.routine.table.rows)
+
+
 def python_calls(call):
     """Return the fewest Python functions that one of some calls runs. A rank that waits for long runs more."""
     counts = []

@@ -169,6 +169,20 @@ def test_counts_of_an_alltoall_that_do_not_fit(world, algorithm, count):
 
 
 @pytest.mark.thorough
+@pytest.mark.parametrize(("gives", "wants"), [(400, 1), (1, 400), (400, 50_000), (50_000, 400), (400, None)])
+def test_a_block_in_a_greeting_reaches_no_rank_that_wants_another(world, gives, wants):
+    """Long blocks travel behind the greeting. With None, the odd rank makes a call whose greetings are empty."""
+    wanted = [wants or 0 if ODD else gives] + [gives] * (SIZE - 1)
+    data, received = np.full(gives * SIZE, 2, np.float32), guarded(sum(wanted))
+    with pytest.raises(CollectiveMismatch):
+        if ODD and wants is None:
+            world.allreduce(received, algorithm="library")
+        world.alltoall(data, received, [gives] * SIZE, wanted)
+    assert (received.base[received.size :] == 1).all() and not (ODD and (received[: wanted[0]] == 2).any())
+    assert (world.alltoall(data, None, [gives] * SIZE, [gives] * SIZE) == 2).all()
+
+
+@pytest.mark.thorough
 @pytest.mark.parametrize("algorithm", ["linear", "library"])
 @pytest.mark.parametrize("giver", range(SIZE - 1))
 def test_every_rank_hears_of_two_whose_counts_do_not_fit(world, algorithm, giver):

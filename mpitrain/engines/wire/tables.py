@@ -4,6 +4,7 @@ As on one node, segment s has the same `step` bytes of every chunk. So staging m
 and passed on while it is in the cache, and no sum's order depends on the length of a segment.
 
 Short chunks of a message are copied into a *frame*, behind a stamp. A long chunk travels by itself, from where it is.
+Where only the two ranks of a message know its length, they compare it in a greeting, which carries a short block.
 
 A row serves one chunk. Where chunks are many and short, that would be too many rows: see `by_ranges`.
 """
@@ -16,6 +17,7 @@ from typing import NamedTuple
 
 from mpitrain.base.process.garbage_collection import collector_paused
 from mpitrain.collectives.algorithm import Algorithm
+from mpitrain.collectives.catalogue import CATALOGUE
 from mpitrain.collectives.steps import INPUT, OUTPUT, Space
 from mpitrain.engines.binding import schedule_of
 from mpitrain.engines.executor.channel import BUFFERS
@@ -59,6 +61,9 @@ shorter to save staging memory."""
 
 FEW_FRAMES = 3
 """A chunk that so many frames hold travels in frames. One long message would need a greeting and a handshake."""
+
+GREETING_BYTES = 256 << 10
+"""A greeting carries at most so many bytes, divided by the number of ranks."""
 
 SAMPLED = 16
 """Up to so many ranks, the length of a segment suits what every rank stages. Of more ranks a sample counts."""
@@ -177,33 +182,51 @@ COUNTING = packed(Table([Row(LOOP)], 1, 0, 0))
 """Only count the call in the chain, which the next calls compare."""
 
 
+class _Carried(NamedTuple):
+    """What greetings carry, at most `limit` bytes each: for each peer, the caller's memory and its bytes."""
+
+    limit: int = 0
+    given: Mapping[int, tuple[Operand, int]] = {}
+    wanted: Mapping[int, tuple[Operand, int]] = {}
+
+
 def _greeting_rows(
-    rank: int, size: int, given: Mapping[int, int], wanted: Mapping[int, int], meets: bool, all_pairs: bool = False
-) -> tuple[list[Row], int]:
+    rank: int, size: int, given: Mapping[int, int], wanted: Mapping[int, int], meets: bool, all_pairs: bool = False,
+    carried: _Carried = _Carried(),  # noqa: B008
+) -> tuple[list[Row], int]:  # fmt: skip
     """Return the rows of strand 0, and the bytes that they stage.
 
-    It exchanges empty frames with these peers. Each vouches for the bytes of both directions, so either rank of a pair
+    It exchanges frames with these peers. Each vouches for the bytes of both directions, so either rank of a pair
     finds a difference. If it `meets`, it then hears of all ranks in rounds. If `all_pairs` have exchanged
     frames, it may omit one rank, whose partners vouch for it.
+
+    Frames are received last, with room behind them: one of another call may be longer.
     """
-    frames = max(len(given) + len(wanted), 2)
+    frames, room = max(len(given) + len(wanted), 2), GREETING_BYTES // size
+    stride = STAMP_BYTES + rounded(carried.limit, STAMP_BYTES)
 
-    def frame(does: int, number: int, peer: int, forth: int = 0, back: int = 0) -> Row:
-        place = Operand(OWN, Memory.STAGING, frames * REQUEST_BYTES + number * STAMP_BYTES)
-        return Row(does, peer, 0, target=place, left=place, weight=hashed(0, forth, back))
+    def place(number: int, offset: int = 0) -> Operand:
+        return Operand(OWN, Memory.STAGING, frames * REQUEST_BYTES + number * stride + offset)
 
-    rows = [frame(RECV_FRAME, at, peer, wanted[peer], given.get(peer, 0)) for at, peer in enumerate(wanted)]
-    rows += (
-        frame(SEND_FRAME, at, peer, given[peer], wanted.get(peer, 0)) for at, peer in enumerate(given, len(wanted))
-    )
+    def frame(does: int, number: int, peer: int, forth: int = 0, back: int = 0, nbytes: int = 0) -> Row:
+        nbytes = room if does == RECV_FRAME else nbytes
+        return Row(does, peer, nbytes, target=place(number), left=place(number), weight=hashed(0, forth, back))
+
+    rows = [frame(RECV_FRAME, at, peer, wanted[peer], given.get(peer, 0)) for at, peer in enumerate(wanted, len(given))]
+    for at, peer in enumerate(given):
+        source, nbytes = carried.given.get(peer, (None, 0))
+        rows += [Row(COPY, 0, nbytes, place(at, STAMP_BYTES), None, source)] if source else []
+        rows.append(frame(SEND_FRAME, at, peer, given[peer], wanted.get(peer, 0), nbytes))
     rows += (Row(AWAIT, value=count) for count in range(1, len(wanted) + 1))
     rows += [Row(AWAIT)] if rows else []
+    for at, (target, nbytes) in enumerate(carried.wanted.values(), len(given)):
+        rows.append(Row(COPY, 0, nbytes, target, None, place(at, STAMP_BYTES)))
     distance = 1
     while meets and distance < size - all_pairs:
         rows += frame(SEND_FRAME, 0, (rank + distance) % size), frame(RECV_FRAME, 1, (rank - distance) % size)
         rows.append(Row(AWAIT))
         distance *= 2
-    return [*rows, Row(LOOP)], rounded(frames * (REQUEST_BYTES + STAMP_BYTES), LINE)
+    return [*rows, Row(LOOP)], rounded(frames * (REQUEST_BYTES + stride) + room, LINE)
 
 
 class _Parcel(NamedTuple):
@@ -235,8 +258,12 @@ class _Builder:
         given, wanted = (self._unstamped(step[side] for step in parcels) for side in (0, 1))
         meets = shape.meets or self._pairwise
         all_pairs = self._pairwise and shape.algorithm.collective == "alltoall"
-        greetings, self._staged = _greeting_rows(shape.rank, shape.size, given, wanted, meets, all_pairs)
-        heard = {peer: row for row, peer in enumerate(wanted, len(given) + len(wanted))}
+        carried = _Carried()
+        if all_pairs and shape.algorithm in CATALOGUE["alltoall"].values():  # these send each block straight, and once
+            limit = min(GREETING_BYTES // shape.size, self._link.frame, self._step)
+            carried = _Carried(limit, *(self._carry([step[side] for step in parcels], limit) for side in (0, 1)))
+        greetings, self._staged = _greeting_rows(shape.rank, shape.size, given, wanted, meets, all_pairs, carried)
+        heard = {peer: row for row, peer in enumerate(wanted, len(given) + len(carried.given) + len(wanted))}
         self._cells = rounded(REQUEST_BYTES * max(len(sends) + len(receives) for sends, receives in parcels), LINE)
         self._outgoing = self._cells + rounded(lowered.cells * self._stride, LINE)
         sent = (sum(self._frame(0, parts)[2] for _, framed, parts in sends if framed) for sends, _ in parcels)
@@ -263,6 +290,15 @@ class _Builder:
                 parcels.append(_Parcel(peer, True, []))
             parcels += (_Parcel(peer, self._short or len(group) > 1, group) for group in groups)
         return parcels
+
+    def _carry(self, steps: Iterable[list[_Parcel]], limit: int) -> dict[int, tuple[Operand, int]]:
+        """Empty the parcels of at most `limit` bytes. Return the memory and the bytes taken out, for each peer."""
+        taken = {}
+        for parcels in steps:
+            for at, (peer, _, ((place, total),)) in enumerate(parcels):
+                rest = total * least(total // (limit + 1), 1)  # a comparison would need a formula for each outcome
+                taken[peer], parcels[at] = (self._operand(place), total - rest), _Parcel(peer, False, [(place, rest)])
+        return taken
 
     def _groups(self, parts: Iterable[tuple[Place, int]]) -> Iterator[list[tuple[Place, int]]]:
         """Yield the parts in order: as many together as a frame holds, and a longer one alone."""
@@ -299,7 +335,7 @@ class _Builder:
                     self._add(Row(COPY, 0, total, operand, None, self._operand(place)))
                 self._add(Row(SEND_FRAME, peer, nbytes, left=Operand(OWN, Memory.STAGING, at)))
                 at = end
-            elif parts[0][1]:
+            else:
                 self._add(Row(SEND, peer, parts[0][1], left=self._operand(parts[0][0])))
         at = self._incoming
         for peer, _, parts in (parcel for parcel in receives if parcel.framed):
@@ -310,8 +346,7 @@ class _Builder:
         for peer, _, ((place, total), *_) in (parcel for parcel in receives if not parcel.framed):
             if peer in heard:
                 self._add(Row(AFTER, value=heard.pop(peer)))
-            if total:
-                self._add(Row(RECV, peer, total, self._operand(place)))
+            self._add(Row(RECV, peer, total, self._operand(place)))
         if sends or receives:
             self._add(Row(AWAIT))
         self._staged = most(self._staged, at + self._link.frame)
