@@ -1,5 +1,8 @@
 """Data on the ranks' devices, by each transport, against NumPy; the devices are emulated."""
 
+import gc
+import weakref
+
 import ml_dtypes
 import numpy as np
 import pytest
@@ -200,3 +203,39 @@ def test_split(worlds):
             assert part.engine == world.engine
             mine = [rank for rank in range(world.size) if rank % 2 == world.rank % 2]
             assert part.allreduce(xp.full(2, float(world.rank)), algorithm="ring").tolist() == [sum(mine)] * 2
+
+
+@pytest.mark.emulated_only
+@pytest.mark.thorough(except_for=["cuda_aware"])
+@pytest.mark.parametrize("transport", TRANSPORTS)
+def test_a_dropped_plan_frees_its_array_and_its_requests(worlds, transport):
+    from mpi4py import MPI
+
+    world, data = worlds[transport], on_device(np.ones(1003))
+    plan, array = world.plan("allreduce", data, algorithm="ring"), weakref.ref(data)
+    assert (plan.start().wait().get() == world.size).all()
+    world.settle()
+    # The library gives the number of a request that was freed to the next one.
+    handles = {one.py2f() for one in gc.get_objects() if isinstance(one, MPI.Prequest) and one}
+    del plan, data
+    assert array() is None
+    if transport == "cuda_aware" and world.size > 1:
+        later = [MPI.COMM_WORLD.Recv_init(np.ones(1), (world.rank + 1) % world.size) for _ in range(2000)]
+        reused = handles & {one.py2f() for one in later}
+        for one in later:
+            one.Free()
+        assert reused
+
+
+@pytest.mark.thorough
+def test_a_staged_world_closes_though_one_rank_has_dropped_a_plan(world, monkeypatch):
+    from mpitrain.engines.devices.transport import reach_devices
+
+    monkeypatch.setenv("MPITRAIN_CHECK", "1")
+    staged = reach_devices(world, find("emulated"), "staged")
+    plans = [staged.plan("allreduce", on_device(np.ones(5))) for _ in range(2)]
+    if world.rank == 0:
+        del plans[0]
+    staged.close()
+    with pytest.raises(ValueError, match="was freed"):
+        plans[0].run()

@@ -16,6 +16,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from types import ModuleType
 from typing import Any, NamedTuple
+from weakref import WeakSet
 
 import numpy as np
 
@@ -182,17 +183,16 @@ class PinnedWorld(World):
         self.progress.mode = LAYERS
         self.queue = DeviceQueue(xp, self.progress)
         self._rising = xp.cuda.Stream(non_blocking=True)
-        self._plans: list[PinnedPlan] = []
+        self._plans = WeakSet[PinnedPlan]()  # a program may drop them
         self.closed = False
 
     def close(self) -> None:
         if not self.closed:
             self.settle()
-            for plan in self._plans:
-                if not plan.freed:
-                    plan.free()
-            self._plans, self.closed = [], True
-            self.host.close()
+            self.closed = True
+            self.host.close()  # first, or the ranks would compare each `free`, and some may have dropped that plan
+            for plan in list(self._plans):
+                plan.free()
 
     def set_out(self) -> None:
         """Return once what was started needs the host no more."""
@@ -256,5 +256,5 @@ class PinnedWorld(World):
         made = PinnedPlan(self.queue, self._rising, pieces, operation, why, call.result)
         made.found = getattr(first, "found", None)
         if kept:
-            self._plans = [other for other in self._plans if not other.freed] + [made]
+            self._plans.add(made)
         return made

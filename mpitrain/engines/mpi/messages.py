@@ -4,6 +4,7 @@ Messages travel as bytes, so that every type of number can; what is reduced is r
 """
 
 import os
+from collections.abc import Callable
 from functools import cache, lru_cache
 from math import gcd
 from typing import Any, NamedTuple
@@ -42,12 +43,23 @@ class AdHocMessages(Messages):
         return [call(data, peer, tag ^ length) for call, data, peer, length in self._calls]
 
 
+class OwnedRequest(MPI.Prequest):
+    """A persistent request that is freed with its last reference, if not before: a program may drop a plan."""
+
+    def __del__(self, is_finalized: Callable[[], bool] = MPI.Is_finalized) -> None:
+        if self and not is_finalized():
+            self.Free()
+
+
 class PersistentMessages(Messages):
     """The messages of a plan's stage."""
 
     def __init__(self, comm: MPI.Intracomm, stage: Stage, tag: int):
-        self._requests: Requests = [comm.Recv_init(as_bytes(array), peer, tag) for peer, array in stage.recv]
-        self._requests += [comm.Send_init(as_bytes(array), peer, tag) for peer, array in stage.send]
+        self._requests: Requests = [
+            OwnedRequest(call(as_bytes(array), peer, tag))
+            for call, messages in ((comm.Recv_init, stage.recv), (comm.Send_init, stage.send))
+            for peer, array in messages
+        ]
 
     def post(self) -> Requests:
         MPI.Prequest.Startall(self._requests)
