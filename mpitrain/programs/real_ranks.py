@@ -17,6 +17,7 @@ from mpitrain.engines.communicator import NEIGHBOURS, Communicator, Settings, To
 from mpitrain.engines.communicator.choice import Algorithms, algorithms_of
 from mpitrain.engines.communicator.describe import COLLECTIVES, begun
 from mpitrain.engines.communicator.methods import size_of
+from mpitrain.engines.communicator.requests import CollectiveRequest
 from mpitrain.engines.mpi.progress_thread import WORKS
 from mpitrain.engines.mpi.start import LEAVING, MPI, run_endings
 from mpitrain.engines.mpi.watchdog import QUIET
@@ -88,7 +89,10 @@ def point(name: str, ends: Ends) -> Any:
             found = library(self, *args, **named)
         finally:
             note.end(noted)
-        return Request.of(found, Call(name, args, named), self.progress) if starts else found
+        if starts:
+            found = Request(found)
+            found.call, found.progress = (name, args, named), self.progress
+        return found
 
     return wraps(library)(method)
 
@@ -243,8 +247,7 @@ def of_one(name: str) -> Any:
     library = getattr(MPI.Request, name)
 
     def method(self: "Request", *args: Any, **named: Any) -> Any:
-        requests = [self]
-        return library(*requests, *args, **named)
+        return library(self, *args, **named) if args or named else library(self)
 
     return wraps(library)(method)
 
@@ -253,23 +256,21 @@ def of_several(name: str) -> Any:
     library = getattr(MPI.Request, name)
 
     def method(cls: type, requests: Any, *args: Any, **named: Any) -> Any:
+        if WORKS.under_way and name.endswith("all"):  # else only a thread would move them, which wakes up late
+            for request in requests if isinstance(requests, list | tuple) else ():
+                if isinstance(request, CollectiveRequest) and request.run is not None:
+                    request.run.wait()
         return library(requests, *args, **named)
 
     return classmethod(wraps(library)(method))
 
 
 class Request(MPI.Request, metaclass=StandIn):
-    """`call` began it."""
+    """`call` has the fields of the `Call` that began it."""
 
     __module__ = MPI.__name__  # the library's own are requests, too
-    call: Call | None = None
+    call: tuple[Any, ...] | None = None
     progress: Progress
-
-    @classmethod
-    def of(cls, request: MPI.Request, call: Call, progress: Progress) -> "Request":
-        made = cls(request)
-        made.call, made.progress = call, progress
-        return made
 
     @classmethod
     def fromhandle(cls, handle: int) -> "Request":
@@ -322,10 +323,11 @@ def told(values: Mapping[str, Any]) -> Told | None:
         return name, None, Signature.of(name, {"root": _root_of(name, values["args"], values["named"])})
     if name in ENDS:
         return *Call(name, values["args"], values["named"]).told(), None
-    calls = [request.call for request in values.get("requests", ()) if getattr(request, "call", None) is not None]
+    requests = values.get("requests", [values.get("self")])
+    calls = [request.call for request in requests if getattr(request, "call", None) is not None]
     if not calls:
         return None
-    words = [call.told() for call in calls[:3]] + [("...", 0)] * (len(calls) > 3)
+    words = [Call(*call).told() for call in calls[:3]] + [("...", 0)] * (len(calls) > 3)
     return f"{name} of {', '.join(text for text, _ in words)}", words[0][1], None
 
 

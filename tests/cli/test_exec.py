@@ -191,6 +191,9 @@ WAITS = {
     "comm.Probe(tag=5)": "Probe from any rank, tag 5",
     "MPI.Request.Waitall([comm.irecv(tag=2), comm.isend(0, 0)])":
         "Waitall of irecv from any rank, tag 2, isend to rank 0, tag 0",
+    "MPI.Request.Waitall([comm.Iallreduce(MPI.IN_PLACE, [bytearray(800_000), MPI.DOUBLE])])":
+        "start_allreduce of 800,000 bytes (algorithm direct, engine shared)",
+    "comm.irecv(None, 0, 3).wait()": "wait of irecv from rank 0, tag 3",
     "comm.sendrecv(1, 1, 0, None, 0, 4)": "sendrecv from rank 0, tag 4",
     "comm.Barrier()": "Barrier",
 }  # fmt: skip
