@@ -7,6 +7,7 @@ win. On one node nothing beats shared memory, at any size; the other ways serve 
 data take one round of flags, in which every rank sums everything, and large data take two, with the sums shared out.
 """
 
+from functools import lru_cache
 from typing import NamedTuple
 
 from mpitrain.base.messages.sizes import KIB, MIB, format_size
@@ -94,6 +95,7 @@ IN_RANK_ORDER = {"allreduce": "recursive_doubling", "reduce_scatter": "direct", 
 """For operations that do not commute."""
 
 
+@lru_cache(maxsize=1024)
 def default(collective: str, nbytes: int, crowded: bool, allowed: Allowed) -> Choice:
     """What these tables say of a collective that they have; `crowded`: ranks outnumber cores."""
     if not allowed.commutative and collective in IN_RANK_ORDER:
