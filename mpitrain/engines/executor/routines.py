@@ -8,7 +8,7 @@ import weakref
 from collections.abc import Callable
 from copy import copy
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from typing import Any, Self
 
 import numpy as np
@@ -290,6 +290,12 @@ class Collective(Routine):
         """Hear that a work has failed. Unlike a plan, a routine can run again."""
 
 
+@cache
+def _announcement_of_plans(size: int) -> bytes:
+    """Return what every run of a kept plan announces. Its ranks have compared the call when they made it."""
+    return announcement_of(Signature("plan", {}), size)
+
+
 class TablePlan(ReplayedPlan):
     """A collective bound to its arrays. `run` is the pattern of its runs; a plan that is kept has its own channel."""
 
@@ -310,7 +316,7 @@ class TablePlan(ReplayedPlan):
     def kept(cls, routine: Collective, call: Call, why: str) -> "TablePlan":
         """Return a plan to run many times, whose call the ranks have compared. Collective."""
         engine, run = routine.engine, routine.new_run(call.array, call.received, b"")
-        run.announcement = announcement_of(Signature("plan", {}), engine.size)
+        run.announcement = _announcement_of_plans(engine.size)
         plan = cls(routine, routine.own_channel(run, call), run, why, call.result)
         plan._when_dropped = weakref.finalize(plan, engine.drop, plan.channel)
         plan._when_dropped.atexit = False
