@@ -240,7 +240,7 @@ enum { RECENT_IDENTITY, RECENT_AGAIN, RECENT_SHORTCUT, RECENT_FORMULAS = RECENT_
 enum { OWNER_SHORTCUT, OWNER_AGAIN };
 enum { FILLED_RESULT, FILLED_TABLE, FILLED_ANNOUNCEMENT, FILLED_IN_PLACE };
 enum { MOST_ARRAYS = 2, MOST_DEPTH = 4, MOST_WORDS = 1024 };
-enum { IS_INT = 1, IS_BUFFER, IS_ARRAY, IS_LIST, IS_TUPLE, IS_NAMED, IS_SIZE, IS_END }; /* no object's address */
+enum { IS_INT = 1, IS_BUFFER, IS_ARRAY, IS_LIST, IS_TUPLE, IS_TEXT, IS_NAMED, IS_SIZE, IS_END }; /* no addresses */
 
 typedef struct {
     Channel *channel;
@@ -294,10 +294,22 @@ static bool identify_array(Arguments *a, PyObject *array, bool is_buffer) {
     return done;
 }
 
-/* Add the words of a value: those of `key_of`, but objects count by identity. False if the call can have no key. */
+static bool identify_text(Arguments *a, PyObject *text) {
+    Py_ssize_t bytes;
+    const char *letters = PyUnicode_AsUTF8AndSize(text, &bytes);
+    if (!letters || !add(a, IS_TEXT) || !add(a, bytes) || bytes / 8 >= MOST_WORDS - a->words) return false;
+    a->identity[a->words + bytes / 8] = 0;
+    memcpy(a->identity + a->words, letters, bytes);
+    a->words += bytes / 8 + 1;
+    return true;
+}
+
+/* Add the words of a value: those of `key_of`, but objects other than texts count by identity.
+   False if the call can have no key. */
 static bool identify(Arguments *a, PyObject *value, int depth, bool may_be_buffer) {
     PyTypeObject *type = Py_TYPE(value);
     if (type == a->ndarray) return identify_array(a, value, may_be_buffer);
+    if (type == &PyUnicode_Type && value != a->values[0]) return identify_text(a, value); /* not the method's name */
     if (type == &PyLong_Type || (depth && PyType_IsSubtype(type, (PyTypeObject *)ITEM(a->cache, CACHE_INTEGER)))) {
         Word number = PyLong_AsLongLong(value);
         if (number == -1 && PyErr_Occurred()) return false;

@@ -84,9 +84,10 @@ def python_calls(call):
 @pytest.mark.parametrize("count", [2, 20_000])
 def test_a_repeated_call_runs_no_python_or_only_to_wait(world, comm, count):
     data, other = np.zeros(count * SIZE), np.zeros(count * SIZE)
-    plan = world.plan("allreduce", data)
+    plan, texts = world.plan("allreduce", data), iter(["MAX".lower() for _ in range(40)])
     for call in (
         lambda: world.allreduce(data),
+        lambda: world.allreduce(data, next(texts)),
         lambda: world.bcast(data, root=LAST),
         lambda: world.alltoall(data, other),
         lambda: world.barrier(),
@@ -94,6 +95,15 @@ def test_a_repeated_call_runs_no_python_or_only_to_wait(world, comm, count):
         lambda: comm.Allreduce([data, MPI.DOUBLE], other, op=MPI.MAX),
     ):
         assert python_calls(call)[1:2] in ([], ["resume"], ["_resume"])
+
+
+@pytest.mark.thorough
+def test_texts_that_are_built_for_each_call_keep_their_meaning(world):
+    for name, wanted in [("MAX", LAST), ("MIN", 0), ("SUM", SIZE * LAST / 2), ("MEAN", LAST / 2)] * 4:
+        assert world.allreduce(np.full(3, float(RANK)), name.lower()).tolist() == [wanted] * 3
+    for wrong in ("max\0", "\ud800", "x" * 9000):
+        with pytest.raises(ValueError, match="expected"):
+            world.allreduce(np.ones(3), wrong)
 
 
 @compiled
