@@ -3,6 +3,7 @@
 import ctypes
 import gc
 import sys
+import time
 import weakref
 
 import numpy as np
@@ -208,3 +209,19 @@ def test_iallreduces_that_differ_raise(unchecked, other):
     comm.Iallreduce(MPI.IN_PLACE, data := np.ones(LARGE)).Wait()
     assert (data == SIZE).all()
     comm.free()
+
+
+@several
+@pytest.mark.parametrize("least", [1000, 200_000])
+def test_the_driver_takes_over_an_alltoall_whose_counts_change(unchecked, monkeypatch, least):
+    """A late rank finds all others there, so it is within its table when it leaves the call to the thread."""
+    monkeypatch.setenv("MPITRAIN_PROGRESS", "thread")
+    random, ranks = np.random.default_rng(0), np.arange(SIZE)
+    with MPIWorld(LIBRARY) as world:
+        for number in range(30):
+            counts = random.integers(least, least + least // 20, (SIZE, SIZE))
+            own = np.repeat(ranks + 10.0 * RANK + number, counts[RANK])
+            time.sleep(0.001 * (number % SIZE == RANK))
+            work = world.start_alltoall(own, None, counts[RANK].tolist(), counts[:, RANK].tolist())
+            time.sleep(0.002)
+            np.testing.assert_array_equal(work.wait(), np.repeat(RANK + 10.0 * ranks + number, counts[:, RANK]))

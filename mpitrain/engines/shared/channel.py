@@ -52,6 +52,12 @@ class SharedChannel(DrivenChannel):
             self._given_up += () if run.table.in_slot and run.offering is None else (run.input, run.output)
             self.interpreter.give_up()
 
+    def _give_number(self, run: Run, number: int) -> None:
+        super()._give_number(run, number)
+        if number == self.state.call and self.state.row and run.table.rows[0].does == PAUSE:
+            assert run.choose is not None
+            run.choose(run)  # compiled code has begun a table that it solved by itself, and the driver needs that
+
     def note_mappings(self, offers: Sequence[Offer], peers: Sequence[np.ndarray]) -> None:
         """Tell compiled code where the segments of these offers are mapped. `peers` begin at the offers' positions."""
         for at, (position, peer) in enumerate(zip(chain(*offers), peers, strict=True)):
