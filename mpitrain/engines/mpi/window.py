@@ -98,7 +98,6 @@ class MPIWindow(Window):
         self._pending: set[int] = set()  # the peers accessed since their last flush
         self.local = copied_at_fork(np.asarray(self._win.tomemory()).view(np.uint8)[:nbytes].view(dtype))
         self.local[...] = 0
-        self._numbers = np.empty(1, dtype), np.empty(1, dtype)  # before and added
         self._reached: list[np.ndarray | None] = [None] * comm.size
         if one_node:
             found = (self._win.Shared_query(peer)[0] for peer in range(comm.size))
@@ -163,7 +162,7 @@ class MPIWindow(Window):
 
     def fetch_add(self, number: float, peer: int, offset: int = 0) -> Any:
         check_number(self._dtype, number)
-        before, added = self._numbers
+        before, added = np.empty(1, self._dtype), np.empty(1, self._dtype)
         added[0] = number
         offset = check_access(self._size, self._count, self._dtype, peer, offset, added)
         if self._is_ucx:  # Fetch_and_op would reach the fence with its addition still pending
