@@ -38,6 +38,8 @@ from mpitrain.world import World
 
 __all__ = ["all_gather", "pmean", "psum"]
 
+Shapes = tuple[tuple[int, ...], ...]
+
 SMALL = 1 << 15
 """Bytes for each rank. Smaller arrays of one type are joined, since a copy costs less than a call of their own."""
 
@@ -101,7 +103,15 @@ def _exchange_tree(name: str, world: World, tree: Any) -> Any:
         raise UsageError(f"mpitrain.jax.{name}: {world!r}: expected a World, which mpitrain.init() gives")
     arrays, form = jax.tree.flatten(_arrays(tree))
     _wait_for_jax_first(world)
-    return jax.tree.unflatten(form, _bind(arrays, name=name, world=world))
+    if world.engine != "virtual" or world.size == 1:
+        return jax.tree.unflatten(form, _bind(arrays, name=name, world=world))
+    # Virtual ranks take turns in one thread, in which JAX keeps the state of a transformation or a running program.
+    if any(isinstance(array, core.Tracer) for array in arrays):
+        raise UsageError(
+            f"mpitrain.jax.{name}: found within jit, grad or vmap on virtual ranks: call it on their results, or start "
+            "ranks by mpirun"
+        )
+    return jax.tree.unflatten(form, _arrays(_on_host(name, world, *arrays)))
 
 
 @cache
@@ -154,17 +164,8 @@ def _results(*arrays: Any, name: str, world: World) -> list[Any]:
     return [core.ShapedArray((*ranks, *array.shape), array.dtype) for array in arrays]
 
 
-def _check_transformable(name: str, world: World) -> None:
-    """Refuse virtual ranks. They take turns in one thread, in which JAX keeps the state of a transformation."""
-    if world.engine == "virtual" and world.size > 1:
-        raise UsageError(
-            f"mpitrain.jax.{name}: virtual ranks cannot take its derivative or vmap: start ranks by mpirun"
-        )
-
-
 def _jvp(arrays: Sequence[Any], tangents: Sequence[Any], **call: Any) -> tuple[Any, list[Any]]:
     """Exchange the tangents as the arrays. Zeros are sent, too: on other ranks they may be numbers."""
-    _check_transformable(**call)
     results = EXCHANGE.bind(*arrays, **call)
     sent = [
         ad.instantiate_zeros(tangent) for tangent, array in zip(tangents, arrays, strict=True) if _is_inexact(array)
@@ -175,7 +176,6 @@ def _jvp(arrays: Sequence[Any], tangents: Sequence[Any], **call: Any) -> tuple[A
 
 def _transpose(cotangents: Sequence[Any], *arrays: Any, name: str, world: World) -> list[Any]:
     """Sum the cotangents of all ranks, since each of them has used this rank's arrays."""
-    _check_transformable(name, world)
     gathers = name == "all_gather"
     sums = EXCHANGE.bind(*map(ad.instantiate_zeros, cotangents), name="psum" if gathers else name, world=world)
     own = [one[world.rank] for one in sums] if gathers else sums
@@ -184,7 +184,6 @@ def _transpose(cotangents: Sequence[Any], *arrays: Any, name: str, world: World)
 
 def _batch(arrays: Sequence[Any], axes: Sequence[int | None], *, name: str, world: World) -> tuple[Any, list[Any]]:
     """Exchange all elements of a `vmap` in one call."""
-    _check_transformable(name, world)
     moved = [array if axis is None else jnp.moveaxis(array, axis, 0) for array, axis in zip(arrays, axes, strict=True)]
     mapped = 1 if name == "all_gather" else 0
     return EXCHANGE.bind(*moved, name=name, world=world), [None if axis is None else mapped for axis in axes]
@@ -196,11 +195,10 @@ def _lower(context: Any, *operands: Any, name: str, world: World) -> Any:
     def on_lent_buffers(*arrays: jax.Array) -> Any:
         return _through_buffers(jnp, partial(LEND.bind, name=name, world=world), name, world, arrays)
 
-    def on_host(*arrays: jax.Array) -> Any:
-        return _through_buffers(np, partial(_run, name, world), name, world, list(map(np.asarray, arrays)))
-
     def on_copies(*arrays: jax.Array) -> Any:
-        return io_callback(on_host, _results(*arrays, name=name, world=world), *arrays, ordered=True)
+        return io_callback(
+            partial(_on_host, name, world), _results(*arrays, name=name, world=world), *arrays, ordered=True
+        )
 
     module = context.module_context
     if getattr(module.axis_context, "manual_axes", None) and module.axis_context.mesh.size > 1:
@@ -226,6 +224,11 @@ mlir.register_lowering(EXCHANGE, _lower, cacheable=False)
 # How the arrays reach the world.
 
 
+def _on_host(name: str, world: World, *arrays: jax.Array) -> Any:
+    """Return the results of the collective on copies of the arrays, as NumPy's."""
+    return _through_buffers(np, partial(_run, name, world), name, world, list(map(np.asarray, arrays)))
+
+
 def _through_buffers(xp: ModuleType, run: Callable[..., Any], name: str, world: World, arrays: Sequence[Any]) -> Any:
     """Put the arrays into buffers, `run` the collective on these, and return the results. `xp` is NumPy or JAX's."""
     gathers = name == "all_gather"
@@ -238,8 +241,8 @@ def _through_buffers(xp: ModuleType, run: Callable[..., Any], name: str, world: 
         joined = xp.concatenate([arrays[place].ravel() for place in places])
         joined = joined.astype(_sent_type(joined.dtype), copy=False)
         buffers.append(xp.tile(joined, (world.size, 1)) if gathers else joined)
-    results = _results(*arrays, name=name, world=world)
-    for places, buffer in zip(groups.values(), run(*buffers), strict=True):
+    results, shapes = _results(*arrays, name=name, world=world), tuple(array.shape for array in arrays)
+    for places, buffer in zip(groups.values(), run(*buffers, shapes=shapes), strict=True):
         cuts = list(accumulate(arrays[place].size for place in places))[:-1]
         for place, part in zip(places, xp.split(buffer, cuts, axis=-1), strict=True):
             results[place] = part.reshape(results[place].shape).astype(results[place].dtype, copy=False)
@@ -253,8 +256,20 @@ def _sent_type(dtype: np.dtype[Any]) -> Any:
     return np.float32 if jnp.issubdtype(dtype, jnp.floating) else np.int8
 
 
-def _run(name: str, world: World, *buffers: np.ndarray) -> Sequence[np.ndarray]:
-    """Run the collective on each of the buffers, in place, and return them."""
+@cache
+def _check_shapes(name: str, world: World, shapes: Shapes) -> None:
+    """Refuse arrays whose shapes differ between the ranks; joined, they may be equally long. Collective, once."""
+    own = hash(shapes) >> 1
+    highest, minus_lowest = _wait_for_jax_first(world)["allreduce"](np.array([own, -own]), "max")
+    if highest != -minus_lowest:
+        raise UsageError(
+            f"mpitrain.jax.{name}: rank {world.rank} has the shapes {shapes!s:.200}, expected the same on all ranks"
+        )
+
+
+def _run(name: str, world: World, *buffers: np.ndarray, shapes: Shapes) -> Sequence[np.ndarray]:
+    """Run the collective on each of the buffers, in place, and return them. They hold arrays of these `shapes`."""
+    _check_shapes(name, world, shapes)
     methods = _wait_for_jax_first(world)
     for buffer in buffers:
         if name == "all_gather":
@@ -264,7 +279,7 @@ def _run(name: str, world: World, *buffers: np.ndarray) -> Sequence[np.ndarray]:
     return buffers
 
 
-def _lower_lending(context: Any, *operands: Any, name: str, world: World) -> Any:
+def _lower_lending(context: Any, *operands: Any, name: str, world: World, shapes: Shapes) -> Any:
     """Compile a call of `_run` on XLA's own buffers, as JAX's `buffer_callback` does.
 
     That takes no token, so XLA could order two calls differently on each rank. This call passes on the effect's token.
@@ -272,7 +287,7 @@ def _lower_lending(context: Any, *operands: Any, name: str, world: World) -> Any
     count = len(operands)
 
     def call(_: Any, *buffers: Any) -> tuple[()]:  # the operands and a token, then the results and a token
-        _run(name, world, *map(np.asarray, buffers[count + 1 : -1]))
+        _run(name, world, *map(np.asarray, buffers[count + 1 : -1]), shapes=shapes)
         return ()
 
     context.module_context.add_host_callback(call)

@@ -107,7 +107,7 @@ def virtual_ranks():
     def program(world):
         summed = partial(mpitrain.jax.psum, world=world)
         for transformed, x in ((jax.grad(summed), 1.0), (jax.vmap(summed), np.ones(2))):
-            with pytest.raises(mpitrain.UsageError, match="psum: virtual ranks cannot take its derivative or vmap"):
+            with pytest.raises(mpitrain.UsageError, match="psum: found within jit, grad or vmap on virtual ranks"):
                 transformed(x)
         return float(summed(jax.grad(jnp.square)(float(world.rank))))
 
@@ -115,8 +115,9 @@ def virtual_ranks():
 
 
 def a_mismatch():
-    with pytest.raises(jax.errors.JaxRuntimeError, match=r"count=2, (.|\n)*count=3, "):
-        OURS.psum(jnp.ones(2 + world.rank)).block_until_ready()
+    """Joined, the arrays of both ranks are equally long."""
+    with pytest.raises(jax.errors.JaxRuntimeError, match=r"psum: rank \d has the shapes .*, expected the same"):
+        jax.block_until_ready(OURS.psum([jnp.ones(2 + world.rank), jnp.ones(3 - world.rank)]))
 
 
 transformations()
