@@ -246,6 +246,9 @@ class Tiled(Compressor):
             part += numbers
 
     def _unpack_all(self, table: Array, rank: int, vector: Array, out: Array, factor: float) -> None:
+        if type(self).add is not Tiled.add:  # a subclass says what a packed vector stands for
+            super()._unpack_all(table, rank, vector, out, factor)
+            return
         if self.layout.size < len(out):  # it has gaps between parameters
             out[...] = 0
         for span, codes, scales in self._tiles(out):

@@ -1,5 +1,7 @@
 """Compressed vectors: what is left out is known, chance is fair, and no byte more is sent than the formula says."""
 
+from functools import partial
+
 import numpy as np
 import pytest
 
@@ -138,3 +140,18 @@ def test_nothing_is_lost_in_a_vector_of_several_tiles(name, size):
         for span in (slot.span for slot in layout.slots):
             expected = np.sign(given[:, span]) * np.abs(given[:, span]).mean(axis=1, keepdims=True)
             np.testing.assert_allclose(sums[0, span], expected.sum(axis=0), atol=1e-5)
+
+
+@pytest.mark.parametrize("kind", [QSGD, Sign])
+def test_a_subclass_says_what_a_packed_vector_stands_for(kind):
+    class Halved(kind):
+        def add(self, packed, out, factor):
+            super().add(packed, out, factor / 2)
+
+    def mean(world, compressor):
+        found = np.empty(COUNT, np.float32)
+        compressor(LAYOUT, world.rank).mean(world, vector(world.rank), found, 1.0)
+        return found
+
+    halved, whole = (virtual.run(partial(mean, compressor=one), 3).results[0] for one in (Halved, kind))
+    np.testing.assert_allclose(halved, whole / 2, atol=1e-6)
