@@ -18,6 +18,7 @@ INNER = ("data", "base_batch", "scaling", "decays")
 def models() -> None:
     """List the models, their data, and their recipes: the options that train each of them well."""
     from mpitrain.models import MODELS
+    from mpitrain.training.command.config import LARGEST_BATCH
 
     table = Table("model", "data", "judged by", "recipe", title="--model", title_justify="left")
     for name, model in MODELS.items():
@@ -37,6 +38,7 @@ def models() -> None:
     }
     Console().print(table)
     Console().print(f"Defaults where a recipe has none: {_shown(common)}", highlight=False)
+    Console().print(f"Without --batch or --global-batch, a step has at most {LARGEST_BATCH} samples.", highlight=False)
     families = ", ".join(family.title for family in FAMILIES.values())
     Console().print(
         f"Or a folder or a name on the Hugging Face hub, such as {A_PRETRAINED_MODEL}: {families}", highlight=False

@@ -65,7 +65,8 @@ def _stored_and_typed(argument: Argument, run: Path) -> str:
     value = options_of(run).get(argument.name[2:])
     was = as_flag(name, tuple(value) if type(value) is list else value)
     typed = [argument.tokens[0].keyword or argument.name, *(token.value for token in argument.tokens if token.value)]
-    return f"it was saved with {was}, found {' '.join(typed)}"
+    found = " ".join(typed)
+    return "it has that value already" if found == was else f"it was saved with {was}, found {found}"
 
 
 def _give(app: App, arguments: ArgumentCollection, path: Path, what: str, but: Sequence[str] = ()) -> None:
