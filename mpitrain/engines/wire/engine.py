@@ -26,9 +26,9 @@ from mpitrain.world import Operation
 DEPTH = 256
 """How many of its last calls a rank can report. One that only sends may be further ahead, and then cannot."""
 
-PATIENCE_AT_START, SMALL = 40_000, 64 << 10
-"""Nanoseconds that the start of a call waits for its end, if it has at most so many bytes: about what it costs to hand
-the call to the driver, and to take it back."""
+PATIENCE_AT_START = {64 << 10: 40_000, 512 << 10: 100_000}
+"""Nanoseconds that the start of a call of at most so many bytes waits in one place: about what it costs to hand the
+call to the driver, and to take it back. The start of a larger call does not wait."""
 
 HEARING_ALL = ("allreduce", "reduce_scatter", "allgather", "alltoall", "barrier")
 """Collectives that no rank leaves before it has heard of every other. So their stamps compare the call with all."""
@@ -116,7 +116,7 @@ class WireEngine(Engine):
         return (table_of if shape.pairwise else self._tables)(shape, self.geometry, shifts)
 
     def patience_at_start(self, nbytes: int) -> int:
-        return PATIENCE_AT_START if nbytes <= SMALL else 0
+        return next((patience for most, patience in PATIENCE_AT_START.items() if nbytes <= most), 0)
 
     def look(self, channel: WireChannel, run: Run) -> bool:
         if channel.is_driven(run):
