@@ -14,7 +14,7 @@ from mpitrain.ops.cast import for_kernel
 from mpitrain.ops.matmul import row_sum
 
 MANY_ROWS = 256
-"""From so many on, a kernel sums the rows of a small array: in NumPy's order, but without its loop for each."""
+"""The fewest rows of a small array that a kernel sums: in NumPy's order, but without its loop for each."""
 
 
 def compiled_sum(x: Array, axes: tuple[int, ...]) -> Array | None:
