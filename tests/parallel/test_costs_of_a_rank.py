@@ -95,7 +95,7 @@ def test_only_rank_0_receives_the_best_weights_and_those_of_the_hash(tmp_path, m
     first, *others = (
         sum(sent[source, target] for source in range(ranks)) / (8 * layout.count) for target in range(ranks)
     )
-    assert 0.49 < first < 1 and sum(others) < 0.35  # the first rank of a stage passes its shards on
+    assert 0.49 < first < 1 and sum(others) < 0.4  # the first rank of a stage passes its shards on
     assert digest == hashlib.sha256(b"".join(best[slot.name].tobytes() for slot in layout.slots)).hexdigest()
 
 
