@@ -2,7 +2,7 @@
 
 What a call needs is worked out when it is first made, and remembered under a key of its arguments. The next call with
 that key goes to `Entry.again`; or, from `kernels/native/calls.c`, by the entry's shortcut straight to the executor.
-Compiled code has no time to make a key: it looks among the recent calls for one with the same objects, texts and numbers.
+Compiled code has no time to make a key: it looks for a recent call with the same objects, texts and numbers.
 
 A call of a new size would have to be worked out anew. So when a kind of call comes with another size, it is worked out
 once more, with symbols for its sizes. That gives a formula, by which compiled code makes calls of further sizes.
