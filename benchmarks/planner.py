@@ -1,4 +1,4 @@
-"""The planner beside what it forecasts. docs/guides/plan-a-mesh.md has the results.
+"""The planner beside what it forecasts. docs/guides/share-a-model-between-ranks.md has the results.
 
 python benchmarks/planner.py virtual            the time of a step, beside virtual ranks
 python benchmarks/planner.py memory             the peak of memory, beside that of real ranks, which it starts

@@ -1,6 +1,6 @@
 """What `mpitrain synthesise` makes of 1 GiB, beside the bound and the catalogue.
 
-docs/guides/synthesise-an-algorithm.md has the results.
+docs/guides/choose-and-tune-algorithms.md has the results.
 
 python benchmarks/synthesis.py            all networks, in about 3 minutes
 python benchmarks/synthesis.py dragonfly  those with this word in their names

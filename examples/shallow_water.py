@@ -1,7 +1,7 @@
 """A small solver that writes NetCDF files to learn from: python examples/shallow_water.py
 
 It solves the shallow water equations in a closed basin, on a staggered grid. Each simulation begins with other bumps on
-the surface. docs/guides/learn-from-a-simulation.md trains a forecast on the files.
+the surface. docs/guides/train-on-your-own-data.md trains a forecast on the files.
 """
 
 from pathlib import Path

@@ -1,7 +1,7 @@
 """The pictures of the lessons, the lecture and the README, for slides: python docs/pictures/course_pictures.py
 
 It opens pages of mpitrain in a browser, steps to a round, and presses "Save picture". The plots come from the
-notebooks' own cells. It also makes crossing.png, the curves of ring and tree in one-lecture.md. Needs the extra
+notebooks' own cells. It also makes crossing.png, the curves of ring and tree in teaching.md. Needs the extra
 [test-pages], and chromium.
 """
 

@@ -79,7 +79,7 @@ def price(
 ) -> None:
     """Compute what each algorithm costs on an interconnect, for up to 262,144 ranks.
 
-    A price is exact, or a range where messages share links (docs/guides/predict-what-a-collective-costs.md).
+    A price is exact, or a range where messages share links (docs/guides/choose-and-tune-algorithms.md).
 
     Parameters
     ----------

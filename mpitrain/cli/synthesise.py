@@ -25,7 +25,7 @@ def synthesise(
     """Make an algorithm for one interconnect, prove it, and write it to a file that --algorithm takes.
 
     If an algorithm of the catalogue is as fast on virtual ranks, that one is written
-    (docs/guides/synthesise-an-algorithm.md).
+    (docs/guides/choose-and-tune-algorithms.md).
 
     Parameters
     ----------
