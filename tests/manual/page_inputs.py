@@ -1,0 +1,37 @@
+"""The files that pages take for the reader's own. One is written before the first step that has its name."""
+
+import h5py
+import numpy as np
+from own_files import HEADER, plants, write_photos, write_table
+from published import write_data
+
+
+def write_plants(path):
+    write_table(path, [HEADER, *plants()])
+
+
+def write_words(path):
+    write_data(path.parent)
+
+
+def write_fields(path):
+    with h5py.File(path, "w") as file:
+        file["u"], file["v"] = np.random.default_rng(0).random((2, 20, 16, 16), np.float32)
+
+
+def text(content):
+    return lambda path: path.write_text(content)
+
+
+INPUTS = {
+    "plants.csv": write_plants,
+    "next_year.csv": write_plants,
+    "photos/": write_photos,
+    "fields.nc": write_fields,
+    "letters.txt": write_words,
+    "chats.jsonl": write_words,
+    "reviews.csv": write_words,
+    "sounds/": write_words,
+    "news.conll": text("Anna B-PER\nleft O\nRome B-LOC\n\n" * 20),
+    "questions.txt": text("Why?\nWho?\n"),
+}
