@@ -1,6 +1,6 @@
 """Measure what docs/explanation/performance.md tells, and write it there: `make bench`.
 
-    python benchmarks/performance.py [--jobs 3] [--only allreduce plain ...]
+    python benchmarks/performance.py [--jobs 3] [--only world layers ...]
 
 Every command runs in several jobs, all commands once before any runs again, so that a busy minute does not spoil all
 jobs of one. Then this processor's column of each table is renewed; those of other processors stay.
@@ -27,14 +27,12 @@ from mpitrain.launch.launcher import plan, survey
 
 HERE = Path(__file__).resolve().parent
 PAGE = HERE.parent / "docs/explanation/performance.md"
-RANKS = (2, 4, 8)
-COLLECTIVES = ("allreduce", "reduce_scatter", "allgather", "bcast", "reduce", "alltoall")
+COLLECTIVES = ("allreduce", "reduce_scatter", "allgather", "bcast", "alltoall")
 FEW = "--rounds 9"  # there are several jobs
 
 
 SIZES = "8,64,256,1K,4K,16K,64K,256K,1M,4M,16M,32M"  # of the tables of messages
-MPICH = ".venv-mpich/bin/python"
-LIBRARIES = {"MPICH": MPICH, "Intel MPI": ".venv-intel/bin/python"}
+LIBRARIES = {"MPICH": ".venv-mpich/bin/python", "Intel MPI": ".venv-intel/bin/python"}
 
 
 class Command(NamedTuple):
@@ -80,35 +78,21 @@ def on_two(program: str, choices: Iterable[str], table: Table, ranks: int = 2) -
 def sections() -> dict[str, Section]:
     """All that can be measured here, by name."""
     bench = "-m mpitrain bench"
-    found = {"allreduce": single(Command(2, f"{bench} allreduce {FEW}"), tables.collective)}
     versus_library = Command(2, "benchmarks/versus_library.py")
     installed = {name: python for name, python in LIBRARIES.items() if (HERE.parent / python).exists()}
     others = {name: versus_library._replace(python=python) for name, python in installed.items()}
-    found["libraries"] = Section(str(versus_library), {"Open MPI": versus_library, **others}, tables.libraries)
+    found = {"libraries": Section(str(versus_library), {"Open MPI": versus_library, **others}, tables.libraries)}
     places = {"one node": Command(2, "benchmarks/every_call.py")}
     if os.geteuid() == 0:
         places["two hosts"] = places["one node"]._replace(ranks=1, hosts=2)
     found["calls"] = Section(str(places["one node"]), places, tables.calls)
-    for title, names, table in (
-        ("plain", (*COLLECTIVES, "barrier"), tables.plain),
-        ("plans", COLLECTIVES, tables.plans),
-    ):
-        every = {(name, ranks): Command(ranks, f"{bench} {name} {FEW}") for name in names for ranks in RANKS}
-        found[title] = Section(f"mpirun -n N python {bench} COLLECTIVE {FEW}", every, table)
-    types = ("float16", "bfloat16", "float32")
-    found["dtypes"] = on_two(
-        f"{bench} allreduce --call adhoc --memory foreign --nbytes 1M --dtype {{}}", types, tables.dtypes
-    )
-    found["tuning"] = single(Command(2, "benchmarks/tuning_check.py"), tables.tuning)
-    found["step"] = on_two(f"{bench} step --model {{}}", ("mlp", "cnn"), tables.steps)
+    every = {name: Command(2, f"{bench} {name} {FEW}") for name in COLLECTIVES}
+    found["world"] = Section(f"mpirun -n 2 python {bench} COLLECTIVE {FEW}", every, tables.world)
     found["versus_numpy"] = single(Command(1, "benchmarks/versus_numpy.py"), tables.versus_numpy)
-    networks = ("mlp", "cnn", "resnet20", "gpt", "wav", "dlrm", "drive")
-    found["memory"] = on_two(f"{bench} memory --model {{}}", networks, tables.memory, ranks=1)
     if importlib.util.find_spec("torch") is not None:
         versus, models = "benchmarks/versus_torch.py --model {}", ("mlp", "cnn", "resnet20", "gpt", "gpt-small")
         found["layers"] = single(Command(1, "benchmarks/layers.py"), tables.layers)
         found["versus_torch"] = on_two(f"{versus} --compile", models, tables.versus, ranks=1)
-        found["versus_threads"] = on_two(f"{versus} --threads 2", models, tables.versus, ranks=1)
         found["versus_ddp"] = on_two(versus, ("mlp", "cnn", "gpt"), tables.versus)
     return found | (sections_of_hosts() if os.geteuid() == 0 else {})
 
@@ -122,10 +106,8 @@ def sections_of_hosts() -> dict[str, Section]:
     allreduce, two = bench("allreduce"), Command(1, bench("allreduce"), hosts=2)
     rows = {
         "allreduce, 2 hosts": two,
-        "allreduce, 4 hosts": Command(1, allreduce, hosts=4),
         "allreduce, 2 hosts of 2 ranks": Command(2, allreduce, hosts=2),
         "allreduce, 4 hosts at 1 Gb/s": Command(1, allreduce, hosts=4, rate="1gbit"),
-        "allreduce, `--engine mpi` on 2 ranks of one node": Command(2, f"{allreduce} --engine mpi"),
     }
     for name in ("reduce_scatter", "allgather", "bcast", "alltoall"):
         rows[f"{name}, 3 hosts"] = Command(1, bench(name), hosts=3)
@@ -134,10 +116,6 @@ def sections_of_hosts() -> dict[str, Section]:
     if importlib.util.find_spec("torch") is not None:
         steps = {name: Command(1, f"benchmarks/versus_torch.py --model {name}", hosts=2) for name in ("mlp", "cnn")}
         found["hosts_ddp"] = Section(f"{steps['mlp']}|cnn", steps, tables.versus)
-        if (HERE.parent / MPICH).exists():
-            gloo = two._replace(program=f"benchmarks/versus_gloo.py --nbytes {SIZES} {FEW}")
-            peers = {"MPICH": two._replace(python=MPICH), "gloo": gloo}
-            found["hosts_peers"] = Section(str(two), peers, tables.hosts)
     return found
 
 
@@ -250,7 +228,7 @@ def main(
         if name in PICTURES:
             PICTURES[name](by_title, processor)
     if not only:
-        facts = results[known["allreduce"].commands[2]][-1]["environment"]
+        facts = results[known["world"].commands["allreduce"]][-1]["environment"]
         page = tables.renewed(page, "machine", "", processor, tables.machine(facts, time.strftime("%d %B %Y"), jobs))
     PAGE.write_text(page)
 

@@ -7,7 +7,7 @@ Tables have ratios and no times, since times of different jobs cannot be compare
 
 import re
 import statistics
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 Record = dict[str, Any]
@@ -15,7 +15,6 @@ Result = dict[str, Any]
 Cells = dict[tuple[str, ...], str]
 
 COUNTED_FROM = 1 << 16  # bytes from which on a size counts in means
-SLOW = 0.8  # of PyTorch's speed: cases below it are named
 SLOW_CALL = 0.5  # of mpi4py's speed: rows below it are counted
 MEASURED = ("median_us", "library_median_us", "busbw", "ratio")
 
@@ -117,63 +116,19 @@ def calls(by_place: Mapping[str, Sequence[Result]]) -> Column:
     return Column(("calls", "on"), dict(sorted(cells.items())))
 
 
-def plain(jobs: Mapping[tuple[str, int], Sequence[Result]]) -> Column:
-    """Return the mean and the smallest ratio of plain calls over all sizes, by collective and number of ranks."""
-    return _overview(jobs, lambda record: record["call"] == "adhoc")
-
-
-def plans(jobs: Mapping[tuple[str, int], Sequence[Result]]) -> Column:
-    """Return the mean and the smallest ratio of plans on large data, by collective and number of ranks."""
-    return _overview(jobs, lambda record: record["call"] == "plan" and record["nbytes"] >= COUNTED_FROM)
-
-
-def _overview(jobs: Mapping[tuple[str, int], Sequence[Result]], counts: Callable[[Record], bool]) -> Column:
-    cells = {(name, str(ranks)): _mean_and_worst(filter(counts, medians(own))) for (name, ranks), own in jobs.items()}
-    return Column(("collective", "ranks"), cells)
-
-
-def collective(by_ranks: Mapping[int, Sequence[Result]]) -> Column:
-    """Return the ratio of the plain call at each size."""
-    (jobs,) = by_ranks.values()
-    records = _of_call("adhoc", medians(jobs))
-    return Column(("bytes",), {(_bytes(one),): two_digits(one["ratio"]) for one in records})
+def world(by_collective: Mapping[str, Sequence[Result]]) -> Column:
+    """Return the mean and the smallest ratio of plain calls over all sizes, and of plans on large data."""
+    cells: Cells = {}
+    for name, jobs in by_collective.items():
+        records = medians(jobs)
+        cells[name, "call"] = _mean_and_worst(_of_call("adhoc", records))
+        cells[name, "plan"] = _mean_and_worst(one for one in _of_call("plan", records) if one["nbytes"] >= COUNTED_FROM)
+    return Column(("collective", "as"), cells)
 
 
 def hosts(by_title: Mapping[str, Sequence[Result]]) -> Column:
-    """Return each command's mean ratio over all sizes, and the smallest with its size."""
-    cells: Cells = {}
-    for title, jobs in by_title.items():
-        records = medians(jobs)
-        worst = min(records, key=lambda record: record["ratio"])
-        cells[title,] = f"{_mean_and_worst(records)} at {_bytes(worst)} B"
-    return Column(("",), cells)
-
-
-def dtypes(by_dtype: Mapping[str, Sequence[Result]]) -> Column:
-    """Return the time of a call on each half type over that on float32."""
-    times = {name: medians(jobs)[0]["median_us"] for name, jobs in by_dtype.items()}
-    single = times.pop("float32")
-    return Column(("type",), {(name,): two_digits(time / single) for name, time in times.items()})
-
-
-def tuning(by_ranks: Mapping[int, Sequence[Result]]) -> Column:
-    """Return by how much the choice of `auto` was worse than the best. A size counts with the median of its jobs."""
-    (jobs,) = by_ranks.values()
-    ratios: dict[tuple[str, int], list[float]] = {}
-    for record in (record for job in jobs for record in job["records"]):
-        ratios.setdefault((record["collective"], record["nbytes"]), []).append(record["ratio"])
-    found = [statistics.median(each) for each in ratios.values()]
-    cells = {
-        ("mean",): f"{statistics.geometric_mean(found):.2f}",
-        ("largest",): two_digits(max(found)),
-        ("sizes above 1.15",): f"{sum(ratio > 1.15 for ratio in found)} of {len(found)}",
-    }
-    return Column(("",), cells)
-
-
-def steps(by_model: Mapping[str, Sequence[Result]]) -> Column:
-    """Return the time of a step with its exchange over that of a step alone."""
-    return Column(("model",), {(model,): f"{_median(jobs, 'ratio'):.2f}" for model, jobs in by_model.items()})
+    """Return each command's mean ratio over all sizes, and the smallest."""
+    return Column(("",), {(title,): _mean_and_worst(medians(jobs)) for title, jobs in by_title.items()})
 
 
 def versus(by_model: Mapping[str, Sequence[Result]]) -> Column:
@@ -189,13 +144,10 @@ def versus(by_model: Mapping[str, Sequence[Result]]) -> Column:
 
 
 def versus_numpy(by_title: Mapping[str, Sequence[Result]]) -> Column:
-    """Return the time of each step on NumPy over that of the compiled step."""
+    """Return the least and the largest time of a step on NumPy over that of the compiled step."""
     (jobs,) = by_title.values()
-    cells: Cells = {}
-    for name in jobs[0]:
-        found = [job[name] for job in jobs]
-        cells[name,] = two_digits(_median(found, "ratio"))
-    return Column(("job",), cells)
+    ratios = [_median([job[name] for job in jobs], "ratio") for name in jobs[0]]
+    return Column(("",), {(f"{len(ratios)} trainings",): f"{two_digits(min(ratios))} to {two_digits(max(ratios))}"})
 
 
 def ratios_of_layers(jobs: Sequence[Result]) -> dict[str, dict[str, float]]:
@@ -206,23 +158,10 @@ def ratios_of_layers(jobs: Sequence[Result]) -> dict[str, dict[str, float]]:
 
 
 def layers(by_title: Mapping[str, Sequence[Result]]) -> Column:
-    """Return for each group of layers.py the geometric mean and the smallest ratio, and the cases below `SLOW`."""
+    """Return the geometric mean and the smallest ratio of each group of layers.py."""
     (jobs,) = by_title.values()
-    cells: Cells = {}
-    for group, own in ratios_of_layers(jobs).items():
-        cells[group, "geometric mean; smallest"] = _mean_and_worst({"ratio": ratio} for ratio in own.values())
-        slow = sorted((name for name in own if own[name] < SLOW), key=own.__getitem__)
-        cells[group, f"below {SLOW}"] = "; ".join(slow) or "none"
-    return Column(("cases", ""), cells)
-
-
-def memory(by_model: Mapping[str, Sequence[Result]]) -> Column:
-    """Return each model's megabytes: for the backward, all that is kept, and the peak."""
-    cells: Cells = {}
-    for model, jobs in by_model.items():
-        sizes = jobs[0]["kept"]["for the backward"], jobs[0]["kept_total"], _median(jobs, "peak")
-        cells[model, str(jobs[0]["global_batch"])] = "; ".join(f"{size / 1e6:.2f}" for size in sizes)
-    return Column(("model", "batch"), cells)
+    groups = ratios_of_layers(jobs).items()
+    return Column(("cases",), {(name,): _mean_and_worst({"ratio": r} for r in own.values()) for name, own in groups})
 
 
 def _of_call(call: str, records: Iterable[Record]) -> list[Record]:
@@ -236,7 +175,3 @@ def _mean_and_worst(records: Iterable[Record]) -> str:
 
 def _median(results: Iterable[Result], key: str) -> float:
     return statistics.median(result[key] for result in results)
-
-
-def _bytes(record: Record) -> str:
-    return f"{record['nbytes']:,}"

@@ -124,7 +124,7 @@ def memory(
     json: Annotated[Path | None, Parameter(negative="")] = None,
     options: Annotated[Config, Parameter(name="*")] = DEFAULTS,
 ) -> None:
-    """Count what a step of training keeps in memory, and the most that it takes (docs/explanation/performance.md).
+    """Count what a step of training keeps in memory, and the most that it takes.
 
     Takes the options of train. Prints a table for rank 0.
 

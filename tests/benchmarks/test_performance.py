@@ -62,17 +62,16 @@ def test_a_page_without_its_markers_is_refused(page):
 
 
 def test_the_pages_have_a_place_for_every_section():
-    names = {*performance.sections(), "machine", "step", "versus_ddp", "versus_torch", "versus_threads"}
-    names |= {"hosts", "hosts_ddp", "hosts_peers", "layers"}
+    names = {*performance.sections(), "machine", "versus_ddp", "versus_torch", "hosts", "hosts_ddp", "layers"}
     page = performance.PAGE.read_text()
     for name in names:
         tables.renewed(page, name, "", "EPYC", COLUMN)
     assert page.count("<!-- make bench: ") == len(names)
 
 
-def test_the_table_of_layers_names_the_slow_cases():
+def test_a_case_of_layers_counts_with_the_median_of_its_jobs():
     jobs = [{"tape": {"a": a, "b": 8.0, "c": 0.25}, "float32": {"d": 1.0}} for a in (0.1, 0.5, 9.0)]
-    assert [*tables.layers({1: jobs}).cells.values()] == ["1.0; 0.25", "c; a", "1.0; 1.0", "none"]
+    assert [*tables.layers({1: jobs}).cells.values()] == ["1.0; 0.25", "1.0; 1.0"]
 
 
 def record(nbytes, us, library, way="shared direct", **more):
@@ -106,34 +105,18 @@ def test_every_row_of_the_sweep_has_a_dot_and_slow_ones_are_counted():
     assert tables.calls({"node": jobs}).cells == cells
 
 
-def test_a_collective():
-    cells = tables.collective({2: [{"records": TWO}]}).cells
-    assert cells == {("1,024",): "0.50", ("65,536",): "8.0"}
-
-
 def test_plain_calls_count_at_every_size_and_plans_from_64_kib():
-    jobs = {("reduce", 4): [{"records": TWO}]}
-    assert tables.plain(jobs).cells == {("reduce", "4"): "2.0; 0.50"}
-    assert tables.plans(jobs).cells == {("reduce", "4"): "5.0; 5.0"}
-
-
-def test_a_choice_beside_the_best():
-    def job(*ratios):
-        return {"records": [
-            {"collective": name, "nbytes": n, "ratio": r}
-            for (name, n), r in zip((("reduce", 8), ("reduce", 64), ("scan", 8)), ratios, strict=True)
-        ]}  # fmt: skip
-
-    jobs = [job(1.0, 1.5, 1.0), job(1.0, 1.2, 4.0), job(1.0, 1.44, 1.0)]
-    assert list(tables.tuning({2: jobs}).cells.values()) == ["1.13", "1.4", "1 of 3"]
+    cells = tables.world({"bcast": [{"records": TWO}]}).cells
+    assert cells == {("bcast", "call"): "2.0; 0.50", ("bcast", "plan"): "5.0; 5.0"}
 
 
 def test_the_other_tables():
     cells = tables.libraries({"MPICH": [{"records": TWO}]}).cells
     assert cells == {("adhoc", "MPICH"): "2.0; 0.50", ("plan", "MPICH"): "6.7; 5.0"}
     jobs = [{"records": [record(8, 1.0, 8.0), record(2048, 4.0, 2.0)]}]
-    assert tables.hosts({"two": jobs}).cells == {("two",): "2.0; 0.50 at 2,048 B"}
-    assert tables.steps({"mlp": [{"ratio": ratio} for ratio in (1.25, 2.25, 1.5)]}).cells == {("mlp",): "1.50"}
+    assert tables.hosts({"two": jobs}).cells == {("two",): "2.0; 0.50"}
+    jobs = [{"mlp": {"ratio": mlp}, "cnn": {"ratio": 1.5}} for mlp in (2.0, 9.0, 2.5)]
+    assert tables.versus_numpy({1: jobs}).cells == {("2 trainings",): "1.5 to 2.5"}
 
 
 def test_beside_pytorch_its_fastest_eager_variant_counts():

@@ -7,4 +7,6 @@ channel, engine   calls in order, with their errors; how a collective gets its t
 inquiry           how ranks that disagree find out what each has called
 driver            the thread that moves started calls on without the GIL
 transport         what all this needs of an MPI library
+
+The length of segments changes no sum, so it may follow a measurement of the link. The algorithm must never do so.
 """

@@ -9,4 +9,8 @@
 Parameters are the same on all slabs, and the strategy sums their gradients with those of the data parallel ranks.
 An array that is not split, such as a mean over the field, is the same on all slabs. Its gradient is not: each rank has
 a part of it, and the parts add up.
+
+A slab follows from the length of its axis alone, so arrays of one length meet in equal ranges. All slabs must take the
+same branches: decide by whole shapes, never by a slab's size or numbers. `mapped` and `flattened` look inside a split
+array; code that must not mistake the slab for the whole passes `local=False`.
 """

@@ -1,6 +1,13 @@
 """From the counters of a launch to an ESTIMATE of its time on an A100 of 80 GB. Nothing here is a measurement.
 
-docs/explanation/how-the-gpu-code-works.md says how good the estimates may be, and what they assume.
+Memory, both caches, the issue of instructions, the tensor cores and the latency of a warp each give a time. A kernel
+takes a little more than the longest of them, and 2.5 us for its launch. For 9 of 11 kernels of llm.c, this model was
+within 18 % of published measurements; no test repeats that comparison. It assumes:
+
+- cuBLAS reaches 245 TFLOP/s in half types, or the memory's 1.8 TB/s, for any shape. That flatters small products.
+- The tensor cores run at their nominal rate in our attention. This was compared with no measurement.
+- Each instruction of PTX costs a fixed number of the GPU's; ptxas may do better or worse.
+- Sorts, NCCL and the contention of atomics cost nothing.
 """
 
 import math
