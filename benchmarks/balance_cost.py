@@ -2,6 +2,8 @@
 
 Two trainers, with and without the option, take turns in one job. Whole trainings differ from each other by more than
 the option costs.
+
+The option costs about 1 %.
 """
 
 from dataclasses import replace

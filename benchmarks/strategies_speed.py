@@ -8,6 +8,21 @@
 The strategies take turns. A row has the median time of a global batch, and the median of its ratios to the first
 row's in the same round. `alone` exchanges nothing, and a compressor follows a `+`. With --late, that rank sleeps for
 50 ms in each step.
+
+The time of a step over that of the first row, on 2 cores of an AMD EPYC, as medians of two or three jobs. Hosts are
+simulated, with one rank each. The sizes are those of the model.
+
+                 2 ranks of one node, 7.5 MB  2 hosts at 1 Gb/s, 7.5 MB  4 hosts at 200 Mb/s, 0.4 MB
+    no exchange                            1
+    sync                                1.08                          1                            1
+    gossip                              1.44                       1.03                         0.71
+    dpsgd                               1.20                       1.02                         1.28
+    sgp                                 1.16                       1.00                         0.74
+    adpsgd                              1.20                       1.16                         0.42
+    server                              1.75                       1.57                         1.34
+
+If one of two hosts is 50 ms late in each step, adpsgd and server let the other take 7 to 35 times as many steps with
+the small model, and 3 to 9 times with the large one.
 """
 
 import argparse

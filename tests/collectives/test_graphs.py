@@ -372,11 +372,10 @@ def test_a_name_alone_has_no_size_and_commas_in_brackets_divide_nothing():
 
 
 @pytest.mark.thorough
-def test_the_guide_has_programs_that_run_and_todays_figures():
+def test_the_guide_has_a_lazy_ring_and_todays_figures():
     page = (Path(__file__).parents[2] / "docs/guides/topologies.md").read_text(encoding="utf-8")
     names = {"__name__": "page"}
-    for block in re.findall(r"```python\n(.*?)```", page, re.DOTALL):
-        exec(block, names)
+    exec(re.findall(r"```python\n(.*?)```", page, re.DOTALL)[-1], names)
     assert_close(run(names["lazy_ring"], 5)[0], [0.5, 0.25, 0, 0, 0.25])
     rows = re.findall(r"^\| `(.+?)` \| .+ \| (exact mean|[\d.]+) \| (\d+) \|$", page, re.MULTILINE)
     assert {name.partition("(")[0] for name, _, _ in rows} == CATALOGUE["gossip"].keys()
@@ -387,7 +386,7 @@ def test_the_guide_has_programs_that_run_and_todays_figures():
 
 @pytest.mark.thorough
 def test_the_custom_strategy_of_the_guide_gets_the_topology(here):
-    page = (Path(__file__).parents[2] / "docs/guides/topologies.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[2] / "docs/guides/strategies.md").read_text(encoding="utf-8")
     Path("mix.py").write_text(re.findall(r"```python\n(.*?)```", page, re.DOTALL)[-1])
     options = ("--strategy", "mix.py", "--virtual", 4, "--hidden", 4, "--steps", 3)
     apart = {}
