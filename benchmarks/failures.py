@@ -1,10 +1,13 @@
 """What `run --survive` costs, on four hosts of this machine with one rank each.
 
-docs/guides/survive-failures.md has the results.
-
 python benchmarks/failures.py cost --model cnn      CPU time with and without --survive, in turns
 python benchmarks/failures.py replicas --model cnn  the comparison of replicas, without --survive
 python benchmarks/failures.py kills --minutes 15    a host is killed each minute, and a spare replaces it
+
+On two cores of a 2 GHz Xeon, snapshots, comparisons and keepers add 1.2 % to the CPU time of all processes for the cnn,
+with 38 snapshots. For a sharded GPT of 25 million parameters they add at most 2.9 % in 200 steps, with two snapshots.
+Shorter runs pay more, 4.0 % in 70 steps, since cores are also compared at the start and the end. Each figure is of one
+job, whose parts were timed: whole jobs differ by more. docs/guides/survive-failures.md has the cost of a kill.
 """
 
 import argparse

@@ -1,9 +1,26 @@
 """What `mpitrain synthesise` makes of 1 GiB, beside the bound and the catalogue.
 
-docs/guides/choose-and-tune-algorithms.md has the results.
-
 python benchmarks/synthesis.py            all networks, in about 3 minutes
 python benchmarks/synthesis.py dragonfly  those with this word in their names
+
+Each link has a port, 1 us and 10 GB/s, and sums take no time, unless the row says otherwise. The nodes have 300 GB/s
+within, and 5 us and 25 GB/s on each rail. The bound is that of the allgather's narrowest cut; for an allreduce it is
+twice that, plus the time of the sums. Times are in ms. CPU time is that of the command, on one core of an AMD EPYC.
+
+    interconnect                            collective  bound  ours  above  catalogue's best          CPU, s
+    torus 8 x 8                             allgather    26.4  26.9   1.6%  105.7 neighbour_exchange       4
+    torus 8 x 8                             allreduce    52.8  53.7   1.6%  57.9 multiport_swing           7
+    torus 4 x 4 x 4                         allreduce    35.2  36.9   4.8%  35.2 multiport_swing          10
+    torus 8 x 8, 4 links broken             allreduce    70.5  70.5   0.1%  166.6 multiport_swing         10
+    dragonfly 8 x 8                         allreduce    30.2  30.2   0.1%  106.1 bidirectional_ring      10
+    dragonfly 9 x 7, 4 GB/s between groups  allreduce    59.7  61.6   3.3%  264.9 bidirectional_ring      31
+    torus 8 x 8, sums at 50 GB/s            allreduce    74.0  75.2   1.6%  79.0 multiport_swing           7
+    4 nodes of 8 ranks and 8 rails          allgather     4.0   5.4  33.7%  7.2 hierarchical               9
+    4 nodes of 8 ranks and 8 rails          allreduce     8.1  11.0  36.3%  14.3 halving_doubling         14
+
+Where ranks have unequal numbers of links, twice the allgather's bound is no lower bound for an allreduce. The command
+prints the true one, which may be out of reach. An allgather on a torus of 16 x 16 with one broken link takes 43 s of
+CPU time and has 18 MB. Each rank that uses this file reads it for 11 s.
 """
 
 import re

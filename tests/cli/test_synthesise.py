@@ -29,7 +29,7 @@ def test_the_file_takes_the_time_that_is_printed(here):
 @pytest.mark.docs
 def test_the_example_of_the_manual(here):
     page = (Path(__file__).parents[2] / "docs/guides/choose-and-tune-algorithms.md").read_text(encoding="utf-8")
-    network, example = re.findall(r"^```\w*\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
+    network, example = re.findall(r"^```\w*\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)[-2:]
     Path("damaged.toml").write_text(network)
     command, _, shown = example.partition("\n")
     assert OutputChecker().check_output(shown, here(*command.split()[2:])[1], ELLIPSIS)

@@ -3,6 +3,7 @@
 import h5py
 import numpy as np
 from own_files import HEADER, plants, write_photos, write_table
+from page_steps import ROOT
 from published import write_data
 
 
@@ -19,6 +20,11 @@ def write_fields(path):
         file["u"], file["v"] = np.random.default_rng(0).random((2, 20, 16, 16), np.float32)
 
 
+def write_submission(path):
+    (path / "Ana").mkdir(parents=True)
+    (path / "Ana/my_ring.py").write_bytes((ROOT / "docs/course/3_ring/solution.py").read_bytes())
+
+
 def text(content):
     return lambda path: path.write_text(content)
 
@@ -33,5 +39,6 @@ INPUTS = {
     "reviews.csv": write_words,
     "sounds/": write_words,
     "news.conll": text("Anna B-PER\nleft O\nRome B-LOC\n\n" * 20),
+    "submissions": write_submission,
     "questions.txt": text("Why?\nWho?\n"),
 }

@@ -3,8 +3,14 @@
     python tests/support/simulated_job.py --histories 20000 --large 20
     python tests/support/simulated_job.py --seed 7 --histories 1        what happens in one
 
-A step takes a second. Each history must end, and keep the four rules of docs/guides/survive-failures.md. The checks
-use what has really befallen the hosts, of which the policy knows nothing.
+A step takes a second. Each history must end, and keep four rules:
+
+1. A healthy job is never ended, and sound hardware is never blamed.
+2. A restart is the same job.
+3. What a machine does wrong is outlived.
+4. The newest state is never thrown away.
+
+The checks use what has really befallen the hosts, of which the policy knows nothing.
 """
 
 import argparse
