@@ -1,10 +1,49 @@
 """Virtual ranks against SimGrid: `python benchmarks/against_simgrid.py`.
 
-It prints the table of docs/reference/describe-an-interconnect.md.
-
 Both simulate the same messages. SimGrid builds the flat network, the torus and the fat tree itself, with its own
 routes. Of the others it gets our links and routes, so only the sharing of links is compared. It needs `smpicc` and
 `smpirun` (Debian: libsimgrid-dev).
+
+It prints this table for SimGrid 3.32 (SMPI, model CM02), and `make test-simgrid` checks it. SimGrid has no ports, so
+for `one` the program sends its messages in turn. Times are microseconds for an allreduce of 1 MiB at 10 GB/s, without
+time for sums, and without latency unless one is given.
+
+| interconnect | ports | algorithm | virtual ranks | SimGrid | ratio |
+| --- | --- | --- | ---: | ---: | ---: |
+| flat, 16 ranks, 2 us | one | ring | 256.6 | 256.7 | 1.000 |
+| flat, 16 ranks, 2 us | one | direct | 256.6 | 256.7 | 1.000 |
+| flat, 16 ranks, 2 us | one | binomial_tree | 854.9 | 854.9 | 1.000 |
+| torus 8 x 8 | one | ring | 206.4 | 206.6 | 0.999 |
+| torus 8 x 8 | one | halving_doubling | 353.9 | 353.9 | 1.000 |
+| torus 8 x 8 | one | swing | 258.9 | 258.9 | 1.000 |
+| torus 8 x 8 | one | bidirectional_ring | 206.4 | 206.8 | 0.998 |
+| torus 8 x 8 | links | ring | 206.4 | 206.6 | 0.999 |
+| torus 8 x 8 | links | swing | 258.9 | 258.9 | 1.000 |
+| torus 8 x 8 | links | bidirectional_ring | 103.2 | 103.4 | 0.998 |
+| torus 8 x 8 | links | multiport_swing | 56.5 | 56.6 | 0.999 |
+| torus 9 x 3 | links | trivance | 69.9 | 69.9 | 1.000 |
+| fat tree 4 x 4, 4:1 | one | ring | 196.6 | 196.7 | 1.000 |
+| fat tree 4 x 4, 4:1 | one | halving_doubling | 314.6 | 314.6 | 1.000 |
+| fat tree 4 x 4, 4:1 | one | swing | 314.6 | 314.6 | 1.000 |
+| 4 nodes of 4, 2 rails | one | ring | 196.6 | 196.7 | 1.000 |
+| 4 nodes of 4, 2 rails | one | halving_doubling | 118.0 | 118.0 | 1.000 |
+| 4 nodes of 4, 2 rails | one | hierarchical | 118.0 | 118.0 | 1.000 |
+| dragonfly 4 x 4 | links | bidirectional_ring | 98.3 | 98.4 | 1.000 |
+| dragonfly 4 x 4 | links | halving_doubling | 314.6 | 314.6 | 1.000 |
+| torus 4 x 4, broken, `eager = 0` | links | swing | 367.0 | 367.0 | 1.000 |
+| torus 4 x 4, `eager = 0` | one | linear (reduce) | 1572.9 | 1572.9 | 1.000 |
+| torus 4 x 4 | one | linear (reduce) | 2202.0 | 1572.9 | 1.400 |
+| torus 4 x 4 | one | direct (bcast) | 476.2 | 352.1 | 1.352 |
+| torus 4 x 4, broken | links | swing | 353.9 | 367.0 | 0.964 |
+| torus 4 x 4, broken | links | bidirectional_ring | 291.6 | 196.7 | 1.483 |
+| dragonfly 4 x 4 | links | direct | 249.0 | 209.8 | 1.187 |
+
+SimGrid adds 16 bytes to each message, which explains up to 0.2 %. The last five rows show where the models differ:
+
+- Early messages. In SimGrid a long message waits for its receiver. Ours leaves at once, shares links with messages
+  that are needed sooner, and still takes its time at the receiver's port. With `eager = 0` ours waits too.
+- Several messages at one port. Ours follow each other, so one that is held up further on delays the next. In
+  SimGrid they share the link.
 """
 
 import subprocess
@@ -37,7 +76,7 @@ SETTINGS = (
 class Case(NamedTuple):
     """An algorithm on a network. `cluster` has the attributes with which SimGrid builds that network, if it can.
 
-    `agrees` is False where the two models differ, for a reason that the docs give.
+    `agrees` is False where the two models differ, for a reason that this file's docstring gives.
     """
 
     title: str

@@ -5,6 +5,15 @@
 The included images, a perceptron with 32 hidden units, 32 samples a rank, 400 steps of SGD with momentum at the rate
 0.01. Each number is the accuracy of the living ranks' own models: the mean over 3 seeds, and over 3 evaluations in the
 last 50 steps. A sound run takes 0.8 s of virtual time. On one core a strategy takes a few minutes.
+
+The results, in percent:
+
+    faults               sync, equal data  gossip, equal data  gossip, dirichlet(0.1)
+    none                             81.3                81.1                    80.5
+    10 % lost                       stops                81.1                    80.5
+    50 % lost                       stops                79.7                    70.0
+    ranks 0 and 5 crash             stops                81.1                    80.2
+    a link is cut                   stops                81.1                    80.5
 """
 
 import statistics

@@ -1,13 +1,10 @@
-"""Virtual ranks against SimGrid, with one port and with a port for each link; and the table of that in the docs."""
+"""Virtual ranks against SimGrid, with one port and with a port for each link; and the benchmark's table."""
 
-from pathlib import Path
-
+import against_simgrid
 import pytest
 from against_simgrid import CASES, build, our_seconds, row, simgrid_seconds
 
 pytestmark = pytest.mark.simgrid
-
-PAGE = Path(__file__).parents[2] / "docs/reference/describe-an-interconnect.md"
 
 
 @pytest.fixture(scope="module")
@@ -23,4 +20,4 @@ def test_virtual_ranks_take_as_long_as_in_simgrid(case, program):
         assert ours == pytest.approx(theirs, rel=0.003)
     else:
         assert theirs / 1.5 < ours < 1.5 * theirs
-    assert row(case, ours, theirs) in PAGE.read_text(encoding="utf-8")
+    assert row(case, ours, theirs) in against_simgrid.__doc__

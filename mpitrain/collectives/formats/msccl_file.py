@@ -15,6 +15,9 @@ MSCCL, and needs the three attributes of the second line. We read both dialects,
 MSCCL ignores attributes that it does not know, and we add four. On <algo>: `root`, and `computes` for a collective that
 MSCCL calls "custom". On <step>: `round` and `message` say in which of our steps it was, and in which of its messages.
 
+Checked once, outside the tests: RCCL's reader takes 118 of 126 files of the catalogue, all but the scans. Of 29 files
+from msccl-tools 2.3.0, 24 are proved; the others are no collectives, or are wrong.
+
     Cowan, Maleki, Musuvathi, Saarikivi and Xiong, MSCCLang: Microsoft collective communication language, ASPLOS 2023
     MSCCL, src/graph/topo.cc (the reader) and src/collectives/device/msccl_interpreter.h
     RCCL, src/misc/msccl/msccl_parser.cc (the newer reader) and msccl_setup.cc
