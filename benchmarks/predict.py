@@ -5,6 +5,8 @@
 resnet20 classifies random images of 32 x 32 pixels, from a .npy file into a .csv. Whole commands are timed, with the
 start of Python and of MPI. Two processes that each take half, and know nothing of each other, show what the machine
 allows. The memory is that of the largest process, for an MLP and rows of 16 numbers.
+
+With 50,000 images, 2 ranks were 1.44 to 1.75 times as fast as one process.
 """
 
 import os

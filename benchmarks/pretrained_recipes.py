@@ -10,6 +10,15 @@ Then the usual library loads the export, and must give the same answers. That ne
     transcription  WordNet's examples of five words, spoken by eSpeak NG
 
 Debian has the last two sources: apt-get install wordnet-base espeak-ng.
+
+These are the held-out scores of one run each, on 2 ranks for embeddings and else on one. The difference in F1 is too
+small to show a gain. So few steps of DPO order the pairs, but change the model little.
+
+    task           trained on, held out     score              before     after
+    tags           960 and 300 sentences    F1                  0.798     0.809
+    embeddings     4,800 and 1,024 pairs    recall among 32    58.7 %    67.0 %
+    preferences    120 and 40 pairs         right order          50 %    97.5 %
+    transcription  200 and 48 audio clips   word error rate    49.2 %    18.3 %
 """
 
 import argparse

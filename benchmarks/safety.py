@@ -2,6 +2,8 @@
 
 How long a step waits for a checkpoint, beside what it takes to write it; what the flight recorder adds to a call, and
 timeline.json to a collective.
+
+For 100 MiB, a step waited 12 ms for the copy in memory, and the thread wrote it to disk in 315 ms.
 """
 
 import tempfile

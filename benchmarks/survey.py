@@ -2,7 +2,12 @@
 
     python benchmarks/survey.py [FILES ...]
 
-It needs the extra `arrays`. docs/reference/fields-and-forecasts.md has the result.
+It needs the extra `arrays`. The files have 12 steps of 256 x 256 cells. The first load also measures the scales; the
+memory is the peak of a later load and 150 batches of 8. In CPU seconds of a 2 GHz Intel Xeon:
+
+    files    first load    later loads    memory of a rank
+      100         8.5 s         0.47 s             348 MiB
+    1,000        33.8 s         1.08 s             370 MiB
 """
 
 import os

@@ -4,6 +4,9 @@ Eight trials that differ only in their seed run on 1 rank and on 2, each rank wi
 must end with the same bits. Each row has the median of two times: of the whole command, with the start of Python and
 MPI; and of the sweep itself, from the writing of sweep.json to that of the last summary. The aim is a ratio of at most
 0.55; the limit is 0.5. It needs two free cores.
+
+For the cnn on an AMD EPYC with 2 cores, 2 ranks took 0.54 of the time (73 s for 135 s, the median of 3 runs), or 0.55
+with the start of Python and MPI.
 """
 
 import argparse

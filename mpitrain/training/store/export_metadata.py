@@ -1,6 +1,7 @@
 """The metadata of exported weights: what another program must know of the data to get the run's answers.
 
-Each key but `RUN_FORMAT` is a field of the run's `Schema`, and its value is JSON. docs/guides/inference.md lists them.
+Each key but `RUN_FORMAT` is a field of the run's `Schema`, and its value is JSON.
+docs/reference/runs-and-checkpoints.md lists them.
 """
 
 import json
