@@ -1,7 +1,7 @@
 """The weights of a network of ours, loaded into the same network there: both say the same."""
 
 import csv
-import re
+import runpy
 from collections import OrderedDict
 from dataclasses import replace
 from pathlib import Path
@@ -166,14 +166,13 @@ def test_the_same_network_says_the_same(name):
 
 
 def from_the_manual(here, *options):
-    """Train and export a run, and execute the manual's snippet. Return its names, and what the command has said."""
+    """Train and export a run, and load it as the manual's example does. Return that, and what the command has said."""
     assert here(*options, "--folder", "run", "--epochs", 3, "--progress", "none")[0] == 0
     code, said, _ = here("checkpoint", "export", "run")
     assert code == 0 and "the model expects normalised inputs: (x - mean) / deviation\n" in said
-    page = (Path(__file__).parents[2] / "docs/guides/inference.md").read_text()
-    names = {"network": twin(mpitrain.load("run"))}
-    exec(re.search(r"## PyTorch.*?```python\n(.*?)```", page, re.DOTALL)[1], names)
-    return names, said
+    example = runpy.run_path(str(Path(__file__).parents[2] / "examples/exported_weights.py"))
+    assert example["MISSING"] == MISSING
+    return example["Exported"](twin(mpitrain.load("run")), "weights.safetensors"), said
 
 
 @pytest.mark.parametrize("target", ["kind", "price"])
@@ -185,12 +184,11 @@ def test_the_manual_gets_the_answers_of_a_run_from_the_rows_of_a_table(here, tar
         day = "" if number == 3 else f"2024-{draw.integers(1, 13):02}-{draw.integers(1, 29):02} {number % 24:02}:30"
         lines.append(f"{ratio},{soil},{area if number % 9 else ''},{day},{'ab'[ratio > 0.5]},{300 * area}")
     Path("t.csv").write_text("\n".join(lines))
-    names, said = from_the_manual(here, "--data", "t.csv", "--target", target)
-    assert names["MISSING"] == MISSING
+    exported, said = from_the_manual(here, "--data", "t.csv", "--target", target)
     lines += [f"0.5,{soil},1000,2024-05-06,a,1" for soil in ("CLAY", " Sand", "loam", "Loam", "LOAM", "peat", "NA")]
     lines += [f"{cell},clay,{cell},{cell},a,1" for cell in ("NA", "null", " ? ", "NaN")]
     Path("t.csv").write_text("\n".join(lines))
-    found = names["answers"]([list(names["features"](row)) for row in csv.DictReader(lines)])
+    found = exported.answers([list(exported.features(row)) for row in csv.DictReader(lines)])
     expected = here("predict", "run", "t.csv")[1].split()
     if target == "kind":
         assert found == expected and set(found) == {"a", "b"} and "mean and deviation, 5 columns, 2 classes" in said
@@ -205,8 +203,8 @@ def test_the_manual_gets_the_answers_of_a_run_from_raw_arrays(here, model, shape
         1, shape[-1] + 1, dtype="u1"
     )
     np.savez("a.npz", x=raw, y=raw.reshape(40, -1)[:, 0] * 7.5 + 1000.25)
-    names, _ = from_the_manual(here, "--data", "a.npz", "--model", model)
-    np.testing.assert_allclose(names["answers"](raw), mpitrain.load("run").predict(raw), rtol=1e-5)
+    exported, _ = from_the_manual(here, "--data", "a.npz", "--model", model)
+    np.testing.assert_allclose(exported.answers(raw), mpitrain.load("run").predict(raw), rtol=1e-5)
 
 
 @pytest.mark.parametrize("shape", [(10, 7), (13,)], ids=["pixels", "steps"])
@@ -214,8 +212,8 @@ def test_the_manual_gets_the_answers_of_a_run_from_raw_arrays(here, model, shape
 def test_the_manual_gets_the_answers_of_a_run_for_each_position(here, targets, shape):
     raw = np.random.default_rng(0).normal(5, 2, (80, *shape, 1)).astype(np.float32)
     np.savez("a.npz", x=raw, y=np.digitize(raw[..., 0], [4, 6]) if targets == "classes" else raw * [7.5, -0.1] + 100)
-    names, _ = from_the_manual(here, "--data", "a.npz", "--model", "unet", "--channels", 4, 8)
-    found, expected = names["answers"](raw), mpitrain.load("run").predict(raw)
+    exported, _ = from_the_manual(here, "--data", "a.npz", "--model", "unet", "--channels", 4, 8)
+    found, expected = exported.answers(raw), mpitrain.load("run").predict(raw)
     if targets == "classes":
         assert found == expected.argmax(-1).astype(str).tolist() and len(np.unique(found)) > 1
     else:

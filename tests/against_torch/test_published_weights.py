@@ -1,12 +1,6 @@
 """The published weights of each family, against transformers and timm. They come from the Hugging Face hub."""
 
-import os
-import re
-import shlex
 import shutil
-import subprocess
-import sys
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -14,8 +8,9 @@ import pytest
 torch = pytest.importorskip("torch")
 
 import published_in_torch as theirs  # noqa: E402
-from own_files import write_photos  # noqa: E402
-from published import batch_for, trained, write_data  # noqa: E402
+from page_reader import follow  # noqa: E402
+from page_steps import Step, steps_of  # noqa: E402
+from published import batch_for, trained  # noqa: E402
 from safetensors.torch import load_file  # noqa: E402
 from suites import FULL  # noqa: E402
 
@@ -121,19 +116,7 @@ def test_losses_on_two_ranks(case, options):
 
 
 def test_the_page_leads_from_a_text_to_a_model_that_transformers_loads(tmp_path):
-    page = (Path(__file__).parents[2] / "docs/guides/fine-tune-a-pretrained-model.md").read_text()
-    write_data(tmp_path)
-    write_photos(tmp_path / "photos")
-    (tmp_path / "news.conll").write_text("Anna B-PER\nleft O\nRome B-LOC\n\n" * 20)
-    variables = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
-    for kind, block in re.findall(r"^```(\w*)\n(.*?)^```$", page, re.MULTILINE | re.DOTALL):
-        if kind == "python":  # transformers and PEFT import torchvision here, since timm has installed it
-            block = f"import runpy; runpy.run_path({theirs.__file__!r})\n{block}"
-        lines = [line.partition("  #")[0] for line in block.splitlines() if line.startswith("mpitrain")]
-        for line in [f"python -c {shlex.quote(block)}"] if kind == "python" else lines:
-            if line.startswith("mpitrain run"):
-                shutil.rmtree(tmp_path / "RUN", ignore_errors=True)
-                line += " --steps 1 --global-batch 4 --folder RUN" + " --inputs text" * ("stars" in line)
-            done = subprocess.run(line, shell=True, cwd=tmp_path, env=os.environ | variables, capture_output=True)
-            assert done.returncode == 0, (line, done.stderr.decode())
+    # transformers and PEFT import torchvision here, since timm has installed it
+    prepare = Step("python", f"import runpy; runpy.run_path({theirs.__file__!r})")
+    follow([prepare, *steps_of("fine-tune-a-pretrained-model")], tmp_path)
     shutil.rmtree(tmp_path)

@@ -9,7 +9,10 @@ from page_steps import ROOT
 
 pytestmark = pytest.mark.docs
 
-ELSEWHERE = {"gan.py", "jax_training.py", "optuna_search.py", "pytorch_loop.py", "ring.py", "shallow_water.py"}
+ELSEWHERE = {
+    "exported_weights.py", "gan.py", "jax_training.py", "optuna_search.py", "pytorch_loop.py", "ring.py",
+    "shallow_water.py",
+}  # fmt: skip
 """ring.py is a deadlock. The guide to simulations, tests/training and the frameworks' suites have the others."""
 
 PROMISED = {

@@ -1,7 +1,9 @@
 """Whatever the manual tells people to type runs, and prints what the page shows. test_readme.py has the README."""
 
+import json
 import shlex
 
+import numpy as np
 import pytest
 from page_reader import SAME, follow, provide, shows
 from page_steps import pages_of, steps_for
@@ -11,9 +13,21 @@ from mpitrain.collectives.load import algorithms_in
 pytestmark = pytest.mark.docs
 
 
+def check_that_forecasts_beat_persistence(folder):
+    for run, share in (("waves", 0.35), ("own-waves", 0.7)):
+        for variable in json.loads((folder / run / "summary.json").read_text())["details"]["forecast"]["variables"]:
+            assert (np.array(variable["rmse"]) < share * np.array(variable["persistence"])).all(), (run, variable)
+
+
+CHECKS = {"train-on-your-own-data": check_that_forecasts_beat_persistence}
+"""What a page promises of the files that its steps leave."""
+
+
 @pytest.mark.parametrize("page", pages_of("docs"))
 def test_a_reader_can_follow_the_page(tmp_path, page):
     follow(steps_for(page, "docs"), tmp_path)
+    if page in CHECKS:
+        CHECKS[page](tmp_path)
 
 
 def is_exact(step):
