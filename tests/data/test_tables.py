@@ -383,7 +383,7 @@ def test_a_header_of_numbers_and_text_without_a_header(tmp_path):
 
 
 def test_the_spelling_of_the_run_settles_new_data(tmp_path):
-    rows = [[f"1.0{n + 10},50", f"{n / 2} kg".replace(".", ","), n % 2 == 0, "pq"[n % 2]] for n in range(40)]
+    rows = [[f"1.0{n + 10},50", f"{n / 2} kg".replace(".", ","), n % 3 == 0, "pq"[n % 2]] for n in range(40)]
     schema = load(write_table(tmp_path / "a.tsv", [["x", "z", "zz", "y"], *rows], separator="\t")).schema
     data = load(
         write_table(tmp_path / "b.tsv", [["x", "z", "zz", "y"], ["1.025", "12 kg", 1, "p"]], separator="\t"),

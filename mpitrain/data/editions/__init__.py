@@ -34,6 +34,7 @@ class Rules(NamedTuple):
     splits_at_any_level: bool = True  # also cat/train/1.png, and train/ beside eval/
     holds_out_every_tenth: Literal["never", "if fair", "always"] = "never"
     holds_out_dates: bool = True  # of fields: no held-out date is trained on, nor is a file that is named test
+    keeps_copies_together: bool = True  # no copy of a table's held-out row is trained on
     checks_task: bool = True  # data that are plainly something else, or can be meant in two ways, are refused
     refuses_doubts: bool = True  # where a guess would decide what is learnt, the user is asked for an option
 
@@ -61,6 +62,9 @@ class Rules(NamedTuple):
     counts_seconds: bool = True  # of a duration in Parquet, whatever its unit
     reads_fortran: bool = True  # 1.5D+02 is a number
     keeps_cells_whole: bool = True  # line ends in a workbook, any bytes in Parquet; a lone quote joins no rows
+    trusts_typed_cells: bool = True  # a float of JSON or a workbook has a decimal point; merged cells fill their rows
+    learns_from_training_files: bool = True  # a category or column that only held-out files fill is no input
+    keeps_empty_rows: bool = False  # between others; only `predict` does, so that its answers stay beside their rows
     skips_spark_files: bool = True  # those whose name or folder begins with _
     finds_rating_columns: bool = True  # by their names; not the first three
     drops_rating_columns: Literal["none", "index", "useless"] = "useless"
@@ -74,12 +78,15 @@ class Rules(NamedTuple):
 BEFORE_EDITION: dict[int, dict[str, Any]] = {
     4: {
         "holds_out_dates": False,
+        "keeps_copies_together": False,
         "refuses_doubts": False,
         "drops_by_name": False,
         "counts_seconds": False,
         "reads_fortran": False,
         "tames_constants": False,
         "skips_comments": False,
+        "trusts_typed_cells": False,
+        "learns_from_training_files": False,
     },
     3: {
         "splits_at_any_level": False,

@@ -14,6 +14,7 @@ import numpy as np
 
 from mpitrain.data.loading.cache import SMALL
 from mpitrain.data.loading.chunked import Chunked, chunked_in
+from mpitrain.data.loading.copies import split_with_copies
 from mpitrain.data.loading.fitting import check_kind, fitted_classes, fitted_inputs
 from mpitrain.data.loading.holdout import (
     BLOCKS,
@@ -77,6 +78,7 @@ class Found(NamedTuple):
     resized: bool = False  # the images are already as a published model expects them
     has_gaps: bool = False  # some numbers of the target fields may be missing
     column: ReadColumn | None = None  # reads a column of the first part, if that is a table's
+    cells: Rows | None = None  # of a table: the inputs of the first part, in which copies of rows are sought
 
 
 def assemble(request: Request, found: Found) -> Labelled:
@@ -99,6 +101,11 @@ def assemble(request: Request, found: Found) -> Labelled:
     chunked, bounds = chunked_in(parts[0].inputs), None
     if len(parts) == 1:
         split, how = _split(request, found, parts[0], counts)
+        if found.cells is not None and request.rules.keeps_copies_together:
+            together, judged = split_with_copies(request, found.identity, found.cells, _both(parts[0])[1], len(counts))
+            found = found._replace(schema=replace(found.schema, _judged_rows=judged))
+            if together is not None:
+                split, how = together, f"{how}; copies of a row stay together"
         if (dates := _varying_dates(request, parts)) is not None:
             trained, held_out = split.train(np.arange(split.train_count)), split.test(np.arange(split.test_count))
             if np.isin(dates[held_out], dates[trained]).any():

@@ -1,6 +1,7 @@
 """Fit new data to the schema of a run: convert what can be converted, and name what cannot."""
 
 import math
+import re
 from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING
@@ -155,10 +156,19 @@ def numbers_of(values: Sequence[str], known: Sequence[str]) -> np.ndarray:
         return np.array([exact[value] for value in values], np.int64)
     loose: dict[str, int] = {}
     for place, value in enumerate(known):
-        loose[folded(value)] = -1 if folded(value) in loose else place
+        loose[_loosely(value)] = -1 if _loosely(value) in loose else place
     for digit, word in (("0", "false"), ("1", "true")):
         loose |= {digit: loose.get(digit, loose.get(word, -1)), word: loose.get(word, loose.get(digit, -1))}
-    return np.array([exact.get(value, loose.get(folded(value), -1)) for value in values], np.int64)
+    return np.array([exact.get(value, loose.get(_loosely(value), -1)) for value in values], np.int64)
+
+
+def _loosely(value: str) -> str:
+    """Return a name without what another format loses or adds: case, zeros in front, the digits of a float32."""
+    if value.isascii() and value.isdigit():
+        return value.lstrip("0") or "0"
+    if re.fullmatch(r"-?\d{1,9}\.\d{7,}", value) and float(np.float32(value)) == float(value):
+        return str(np.float32(value))
+    return folded(value)
 
 
 def fitted_classes(request: Request, classes: Sequence[str], counts: np.ndarray) -> np.ndarray:

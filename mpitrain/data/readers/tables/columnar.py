@@ -169,7 +169,8 @@ class Parquet(Columnar):
 
         metadata = self._metadata
         buffer_size = 1 << 16 if metadata.num_columns < 1000 else 1 << 12  # for each column
-        return parquet.ParquetFile(self.path, metadata=metadata, buffer_size=buffer_size, pre_buffer=False, **options)
+        options |= {"buffer_size": buffer_size, "pre_buffer": False, "page_checksum_verification": True}
+        return parquet.ParquetFile(self.path, metadata=metadata, **options)
 
     def _describe(self) -> tuple[Any, list[int]]:
         with self._open() as file:

@@ -206,7 +206,8 @@ def _as_numbers(name: str, texts: list[str], counts: np.ndarray, rules: Rules) -
         marks = [mark for mark in read if shares[mark] == max(shares.values())]
     values = read[marks[0]]
     finite = np.isfinite(values)
-    if unit.isalpha() and rules.judges_whole_columns and _is_factor(unit, texts, values):
+    may_scale = unit.isalpha() or (unit == "%" and rules.refuses_doubts)
+    if may_scale and rules.judges_whole_columns and _is_factor(unit, texts, values):
         return None
     if not finite.all() and not _are_values(texts, counts, ~np.isnan(values), rules):
         return None
@@ -266,11 +267,10 @@ def _as_dates(texts: list[str], counts: np.ndarray, rules: Rules) -> Profile | N
     if (
         not spellings
         or dates.may_lack_years(some)
+        or (rules.refuses_doubts and dates.may_begin_with_years(some))
         or not _are_values(some, np.ones(len(some)), fitting[spellings[0]], rules)
     ):
         return None
-    if "dmy" in spellings and re.match(r"\s*\d+\.", first[0] if first else ""):  # with points the day comes first
-        spellings = ["dmy"]
     differing = [
         text for text, *two in zip(some, days[spellings[0]], days[spellings[-1]], strict=True) if two[0] != two[1]
     ]

@@ -218,7 +218,7 @@ class Piece:
         """Return False for a line that is an empty row, or the header."""
         cells: list[str] = next(reader(text.decode(), self.separator.decode(), self.has_quotes, strict=False), [])
         if not "".join(cells).strip(f"{BLANK}\r\n"):
-            return False
+            return self.rules.keeps_empty_rows and len(cells) == self.width and bool(text.strip(b" \r\n\x1a"))
         if not self._is_header(cells, partial(self.line, before)):
             return True
         fate = "; such rows are left out" if self.rules.leaves_out_rows else ", and is used as a row; remove it"

@@ -49,6 +49,7 @@ _COMMON = re.compile(r"\d{1,4}[-/. ]\w{1,9}[-/. ]\d{1,4}|\d{4}-\d\d$|[A-Za-z]{3,
 _CLOCK = re.compile(r"(?<![\d+])(\d\d?):([0-5]\d)(?::([0-5]\d(?:[.,]\d+)?))?", re.ASCII)
 _MONTH_AND_YEAR = re.compile(r"([A-Za-z]{3,9})(?:-| ?')(\d\d)", re.ASCII)  # as Excel writes Jan-21
 _YEAR_LAST = re.compile(r"(?:[A-Za-z]+\.?,? )?(\d\d?)([-/. ]) ?(\d\d?)\2 ?(?:\d\d|\d{4})(?!\d)", re.ASCII)
+_ALL_SHORT = re.compile(r"(\d\d)[-/.]\d\d?[-/.](\d\d)(?!\d)", re.ASCII)
 _NAMED_OFFSET = re.compile(r" ?(?:GMT|UTC)([-+]\d[\d:]*)(?: \(.*\))?")  # dateutil would reverse its sign, as POSIX does
 _PACKED = re.compile(r"(19|20)\d{6}(\d{4}|\d{6})?", re.ASCII)
 
@@ -148,6 +149,13 @@ def may_lack_years(texts: Sequence[str]) -> bool:
     """Return whether cells such as Jan-21 run through the days of a month, so that they may be no years."""
     numbers = {int(found[2]) for text in texts if (found := _MONTH_AND_YEAR.fullmatch(text.strip()))}
     return len(numbers) >= 20 and numbers <= set(range(1, 32))
+
+
+def may_begin_with_years(texts: Sequence[str]) -> bool:
+    """Return whether cells such as 21/03/15 end in the days of a month, and begin with fewer different numbers."""
+    found = [found for text in texts if (found := _ALL_SHORT.match(text.strip()))]
+    firsts, lasts = ({int(one[at]) for one in found} for at in (1, 2))
+    return len(lasts) >= 26 and lasts <= set(range(1, 32)) and 1 <= 2 * len(firsts) < len(lasts)
 
 
 def is_packed(text: str) -> bool:

@@ -81,7 +81,19 @@ class Delimited(TableFile):
     def _find_end(self, request: Request, start: int) -> int:
         """Return the byte where the rows end that begin at `start`."""
         end = self.lines.bounds[-1] - self._notes_below(request, self.layout, start)
-        return end - self._row_of_totals(request, self.layout.separator, start, end)
+        end -= self._row_of_totals(request, self.layout.separator, start, end)
+        return self._before_empty_rows(start, end) if self.rules.keeps_empty_rows else end
+
+    def _before_empty_rows(self, start: int, end: int) -> int:
+        """Return the byte where the last line before `end` ends that has more than separators."""
+        blank, stop = b" \t\r\n" + self.layout.separator.encode(), end
+        while stop > start and not (filled := self.lines.read(first := max(start, stop - HEAD), stop).rstrip(blank)):
+            stop = first
+        if stop <= start:
+            return end
+        stop = first + len(filled)
+        found = re.search(rb"\r\n?|\n", self.lines.read(stop, end))
+        return stop + found.end() if found else end
 
     def _last_rows(self, start: int, end: int, layout: Layout) -> int:
         """Return a byte where some rows before the `end` begin; `start` if there is no later one."""
@@ -101,7 +113,7 @@ class Delimited(TableFile):
         """Return how many bytes at the end of the file are notes that are passed over."""
         end = self.lines.bounds[-1]
         lines = self.lines.read(self._last_rows(start, end, layout), end).splitlines(keepends=True)
-        count = notes_below([line.decode(errors="replace") for line in lines], layout)
+        count = notes_below([line.decode(errors="replace") for line in lines], layout, request.purpose == "predict")
         if not count:
             return 0
         first = shortened(lines[-count].decode(errors="replace").strip(f'" \r\n{layout.separator}'), 40)
@@ -121,6 +133,8 @@ class Delimited(TableFile):
         cells = (cell.strip('" ') for cell in body[cut:].decode(errors="replace").split(separator))
         word = next(filter(None, cells), "")
         if request.options.keep_rows or not cut or not TOTAL.fullmatch(word) or word.encode() in tail[:cut]:
+            return 0
+        if request.purpose != "train" and request.schema and any(word in one.values for one in request.schema.columns):
             return 0
         request.note(f"{self.path.name}: the last row begins with {word!r}, and is left out as a row of totals")
         return len(tail) - cut

@@ -1,11 +1,13 @@
 """Refuse a table in which a guess would decide what is learnt. One line names all such columns, and their options."""
 
 import shlex
-from collections.abc import Iterable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import starmap
 
 import numpy as np
 
+from mpitrain.data.loading.fitting import numbers_of
 from mpitrain.data.readers.tables.cells import FEW_CLASSES, number_text, numbers
 from mpitrain.data.readers.tables.columns import ID_NAME, NO_NAME, Profile, is_row_name
 from mpitrain.data.readers.tables.dates import END_OF_TIME, SHORT_YEAR, holds_numbers, may_be_serial
@@ -17,6 +19,8 @@ from mpitrain.data.wording import folded, listed
 from mpitrain.errors import UsageError
 
 MOST_NAMED = 100  # columns
+DIFFERENT_AMONG = 1009  # rows
+BEYOND_CHANCE = 10  # rows without the most frequent target; with fewer, an input may agree with it by chance
 
 YEAR_2040 = 25567  # days since 1970
 
@@ -50,6 +54,82 @@ def refuse_doubts(
         )
     if found:
         raise UsageError(f"{request.path}: {'. Also: '.join(found)}")
+
+
+def refuse_other_coding(table: Table, known: Mapping[int, Column], prepared: Prepared) -> None:
+    """Raise `UsageError` if new data or held-out files have only cells in a column that would count as missing.
+
+    So it is with M and F for male and female, or yes and no for 1 and 0. The inputs are `known` by their places.
+    """
+    request, is_new = table.request, table.request.purpose != "train"
+    if not (is_new or (request.schema is None and prepared.parts[1:] and request.rules.refuses_doubts)):
+        return
+    rows = len(prepared.cells) - (0 if is_new else prepared.train)
+    for at, column in known.items():
+        if column.kind == "category":
+            cells = Counter(prepared.categories[at]) - Counter({} if is_new else prepared.trained[at])
+            is_other = (
+                len(cells) <= len(column.values) <= FEW_CLASSES and (numbers_of([*cells], column.values) < 0).all()
+            )
+        else:
+            cells = Counter(prepared.words[at])
+            is_other = prepared.missing[at] - (0 if is_new else prepared.trained_missing[at]) == rows
+        if is_other and len(cells) > 1 and 2 * cells.total() > rows:
+            remedy = _flag(table, "--missing", (f"{column.name}={cell}" for cell in cells))
+            raise UsageError(
+                f"{request.path}{'' if is_new else ', held out'}: column {column.name} has only {listed(cells, 5)}, "
+                f"expected {listed(column.values, 5) or f'{column.kind}s'} as in training; write them so, or do "
+                f"without them with {remedy}"
+            )
+
+
+def refuse_target_as_input(
+    table: Table, inputs: Mapping[int, Column], targets: Sequence[Column], prepared: Prepared
+) -> None:
+    """Raise `UsageError` if one of the `inputs`, given by their places, is a target again, as a class's number is."""
+    request, cells, first = table.request, prepared.cells, len(prepared.missing) - len(targets)
+    named = {
+        name
+        for option in ("inputs", "numbers", "categories")
+        for name in table.resolved(f"--{option}", getattr(request.options, option))
+    }
+
+    def find() -> list[tuple[str, str]]:
+        places = [at for at, one in inputs.items() if one.name not in named and not prepared.missing[at]]
+        return [
+            (inputs[at].name, target.name)
+            for place, target in enumerate(targets, first)
+            for at in _same_as(cells, places, place, target.kind == "category")
+        ]
+
+    if found := request.once(find):
+        names = [name for name, _ in found]
+        numeric = {one.name for one in inputs.values() if one.kind != "category"}
+        keep = _flag(table, "--numbers", (name for name in names if name in numeric))
+        keep += " " + _flag(table, "--categories", (name for name in names if name not in numeric))
+        raise UsageError(
+            f"{request.path}: column {listed(names)} is the target {found[0][1]} again, expected inputs that do not "
+            f"give it away; leave out with {_flag(table, '--ignore', names)}, or use with {keep.strip()}"
+        )
+
+
+def _same_as(cells: np.ndarray, columns: Sequence[int], target: int, has_classes: bool) -> list[int]:
+    """Return the `columns` that equal the target, or have one value of their own for each class.
+
+    It looks at ever more rows, and only as long as some column is left.
+    """
+    places, count = np.array(columns, np.intp), 1
+    while len(places) and count < len(cells):
+        count = min(len(cells), 32 * count)
+        rows = np.arange(count) * len(cells) // count
+        own, wanted = cells[np.ix_(rows, places)], cells[rows, target]
+        _, firsts, classes, counts = np.unique(wanted, return_index=True, return_inverse=True, return_counts=True)
+        expected = own[firsts][classes] if has_classes else wanted[:, np.newaxis]
+        places = places[(own == expected).all(axis=0) & np.diff(np.sort(own[firsts], axis=0), axis=0).all(axis=0)]
+        if count == len(cells) and count - counts.max() >= BEYOND_CHANCE:
+            some = cells[:: 1 + count // DIFFERENT_AMONG]  # a few rows that repeat are no evidence either
+            return places.tolist() if len(places) and len({row.tobytes() for row in some}) > FEW_CLASSES else []
+    return []
 
 
 def quantities_of(table: Table, columns: Sequence[Column], prepared: Prepared) -> tuple[Quantity, ...]:

@@ -20,7 +20,7 @@ from mpitrain.data.loading.fitting import numbers_of
 from mpitrain.data.loading.request import Request
 from mpitrain.data.readers.tables.cells import FEW_CLASSES
 from mpitrain.data.readers.tables.columns import ID_NAME, TIME_NAME
-from mpitrain.data.readers.tables.doubts import is_in_doubt, quantities_of
+from mpitrain.data.readers.tables.doubts import is_in_doubt, quantities_of, refuse_other_coding, refuse_target_as_input
 from mpitrain.data.readers.tables.extents import Extent
 from mpitrain.data.readers.tables.prepare import Conversion, Prepared
 from mpitrain.data.readers.tables.table import Table
@@ -46,6 +46,7 @@ def read_features(table: Table) -> Labelled:
     request, schema = table.request, table.request.schema
     if schema is not None and not schema.columns:
         raise UsageError(f"{request.path}: a table, expected arrays: the run was trained on such, and knows no columns")
+    _check_widths(table)
     targets = target_columns(table)
     if schema is None:
         columns, identifiers, unused, undecided = _inputs(table, [target.name for target in targets])
@@ -55,22 +56,29 @@ def read_features(table: Table) -> Labelled:
         _note_new_columns(table, schema, targets)
         undecided = []
     prepared = prepare_with_targets(table, columns, targets, Conversion(len(targets)), undecided)
-    for column, counts in zip(columns, prepared.categories, strict=False):
+    is_split = bool(prepared.parts[1:]) and request.rules.learns_from_training_files
+    trained = prepared.trained if is_split else prepared.categories
+    for column, counts in zip(columns, trained, strict=False):
         note_lookalikes(request, column.name, counts)
-    places = [at for at in range(len(columns)) if schema or prepared.missing[at] < len(prepared.cells)]
-    empty = [columns[at].name for at in sorted(set(range(len(columns))) - set(places))]
-    for note in few((f"column {name} is left out: it is empty" for name in empty), "are empty"):
+    useless = {
+        one.name: why for at, one in enumerate(columns) if not schema and (why := _uselessness(prepared, at, is_split))
+    }
+    places = [at for at, column in enumerate(columns) if column.name not in useless]
+    for note in few((f"column {name} is left out: {why}" for name, why in useless.items()), "are empty"):
         request.note(note)
-    unused |= dict.fromkeys(empty, "it is empty")
+    unused |= useless
     table.account([columns[at].name for at in places], [target.name for target in targets], unused)
     if not places:
         why = "".join(f"; {note}" for note in request.notes if "is left out" in note)
         raise UsageError(f"{table.source.path}: no column to learn from, expected one besides the target{why}")
-    found = [(columns[at], prepared.categories[at], prepared.missing[at]) for at in places]
+    found = [(columns[at], trained[at], prepared.missing[at]) for at in places]
     gaps = [f"{count:,} of {column.name}" for column, _, count in found if count]
     if gaps and (schema is None or request.purpose != "train"):
         request.note(f"missing cells: {listed(gaps, 6)}")
     known = schema.columns if schema else tuple(_learnt(table, *about) for about in found)
+    refuse_other_coding(table, dict(zip(places, known, strict=True)), prepared)
+    if schema is None and len(places) > 1 and request.rules.refuses_doubts:
+        refuse_target_as_input(table, {at: columns[at] for at in places}, targets, prepared)
     lookups = {
         at: _lookup(request, one, prepared.categories[at])
         for one, at in zip(known, places, strict=True)
@@ -90,7 +98,35 @@ def read_features(table: Table) -> Labelled:
     )
     identity = [prepared.identity, encoder.width]
     keys, read_column = table.keys(identifiers), column_reader(request, targets)
-    return assemble(request, Found(described, parts, identity, keys=keys, channels=encoder.names, column=read_column))
+    cells = prepared.cells[:, : len(columns)]
+    return assemble(
+        request, Found(described, parts, identity, keys=keys, channels=encoder.names, column=read_column, cells=cells)
+    )
+
+
+def _check_widths(table: Table) -> None:
+    """Raise `UsageError` for a file without a header that has more columns than expected: any may be the new one."""
+    schema = table.request.schema
+    width, where = (len(schema.header), "training") if schema else (len(table.names), table.source.path.name)
+    if not width or (table.request.purpose == "train" and not table.request.rules.refuses_doubts):
+        return
+    for source, _ in table.files:
+        if not source.has_header and len(source.names) > width:
+            raise UsageError(
+                f"{source.path}: no header and {len(source.names)} columns, expected {width} as in {where}; remove the "
+                f"others, or add a header that names them as there: {listed(schema.header if schema else table.names)}"
+            )
+
+
+def _uselessness(prepared: Prepared, at: int, is_split: bool) -> str:
+    """Return why nothing can be learnt of the prepared column at this place; "" if something can."""
+    if prepared.missing[at] == len(prepared.cells):
+        return "it is empty"
+    if is_split and prepared.trained_missing[at] == prepared.train:
+        return "it is empty in the files to train on"
+    if is_split and [*prepared.trained[at].values()] == [prepared.train] and len(prepared.categories[at]) > 1:
+        return "it is constant in the files to train on"
+    return ""
 
 
 def _constants(request: Request, columns: Sequence[Column], prepared: Prepared) -> dict[int, float]:

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from mpitrain.base.files.unpack_limit import CELL, COLUMN, check_room
+from mpitrain.data.editions import Rules
 from mpitrain.data.loading.cache import Draft
 from mpitrain.data.loading.request import Request
 from mpitrain.data.parsing.text_files import BLOCK, head_of, text_of_head
@@ -36,7 +37,7 @@ class JsonLines(TableFile):
     _respelt: Mapping[str, str] = {}
 
     def __init__(self, request: Request, path: Path, known: Collection[str], found: Findings):
-        self.path, self.word = path, "line"
+        self.path, self.word, self.rules = path, "line", request.rules
         what: list[Any] = [str(path.relative_to(request.path)), request.options.encoding]
         if found.of("has lines", lambda: request.once(lambda: _has_lines(path, request.options.encoding))):
             file = utf8_file(request, path, found)
@@ -168,7 +169,7 @@ class JsonLines(TableFile):
             records, lines = self._records(piece)
             for start in range(0, len(records), step):
                 some = records[start : start + step]
-                cells = dict(zip(wanted, _columns_of(some, names, wanted.values()), strict=True))
+                cells = dict(zip(wanted, _columns_of(some, names, wanted.values(), self.rules), strict=True))
                 yield Batch(len(some), cells, partial(self._place_of_row, piece, lines[start : start + step]))
 
     def _place_of_row(self, piece: int, lines: Sequence[int], row: int) -> str:
@@ -218,11 +219,13 @@ def _convert(request: Request, path: Path, known: Collection[str], draft: Draft)
     return request.once(lambda: (documents[0].has_header, documents[0].key))
 
 
-def _columns_of(records: list[dict[str, Any]], names: list[str], columns: Iterable[Column | None]) -> Iterator[Cells]:
+def _columns_of(
+    records: list[dict[str, Any]], names: list[str], columns: Iterable[Column | None], rules: Rules
+) -> Iterator[Cells]:
     """Yield the cells of these keys. If most rows lack most of them, only those that are there are looked at."""
     if 4 * sum(map(len, records)) > len(records) * len(names):
         for name, column in zip(names, columns, strict=True):
-            yield _cells([record.get(name) for record in records], column)
+            yield _cells([record.get(name) for record in records], column, rules)
         return
     rows_with = defaultdict(list)
     for row, record in enumerate(records):
@@ -230,13 +233,13 @@ def _columns_of(records: list[dict[str, Any]], names: list[str], columns: Iterab
             rows_with[name].append(row)
     for name, column in zip(names, columns, strict=True):
         rows = rows_with[name]
-        cells = _cells([*(records[row][name] for row in rows), *[None] * (len(rows) < len(records))], column)
+        cells = _cells([*(records[row][name] for row in rows), *[None] * (len(rows) < len(records))], column, rules)
         places = np.full(len(records), len(rows))
         places[rows] = range(len(rows))
         yield Coded(cells.codes[places], cells.values) if isinstance(cells, Coded) else cells[places]
 
 
-def _cells(values: list[Any], column: Column | None) -> Cells:
+def _cells(values: list[Any], column: Column | None, rules: Rules) -> Cells:
     """Return the values of a key as numbers if they are, and the `column` would read their text so; else as text."""
     kinds = set(map(type, values))
     if kinds == {str}:
@@ -245,4 +248,6 @@ def _cells(values: list[Any], column: Column | None) -> Cells:
     if as_numbers and kinds <= {int, float, type(None)}:
         with suppress(OverflowError):
             return np.array(values, np.float64) + 0.0  # without -0.0, as from text
+    if column is not None and column.spelling == "," and rules.trusts_typed_cells:
+        values = [number_text(one).replace(".", ",") if type(one) is float else one for one in values]
     return Coded.of(["" if one is None else number_text(one) if type(one) is float else str(one) for one in values])

@@ -4,6 +4,7 @@ import os
 import re
 from collections import Counter
 from collections.abc import Iterable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -13,11 +14,12 @@ from mpitrain.data.loading.folders import ending, in_parts, is_pattern, matches,
 from mpitrain.data.loading.request import Request
 from mpitrain.data.parsing.text_files import head_of
 from mpitrain.data.readers.tables.columnar import Arrow, Parquet
-from mpitrain.data.readers.tables.delimited import Delimited
+from mpitrain.data.readers.tables.delimited import TOTAL, Delimited
 from mpitrain.data.readers.tables.json_lines import JsonLines
 from mpitrain.data.readers.tables.partitions import files_in_use
 from mpitrain.data.readers.tables.source import Findings, TableFile
 from mpitrain.data.readers.tables.workbook import Sheet
+from mpitrain.data.wording import folded
 from mpitrain.errors import UsageError
 
 JSON_ENDINGS = frozenset((".jsonl", ".ndjson", ".json"))
@@ -27,6 +29,7 @@ ENDINGS |= {".arrow", ".arrows", ".feather", ".ipc"}
 FORMATS = {"parquet": Parquet, "arrow": Arrow, "xlsx": Sheet, "json": JsonLines, "csv": Delimited}
 ARROW_MAGIC = (b"ARROW1\0\0", b"\xff\xff\xff\xff")
 ABOUT_DATA = re.compile(r"(?i)(.*/)?(readme|licen[cs]e|meta\.pkl|dataset_info)[^/]*")
+OTHERS_OPENED = 8  # files of a folder that have another format than most
 
 MOVIELENS = ("ratings.csv", "ratings.dat", "u.data")
 """The file of ratings in a folder of MovieLens, among its others."""
@@ -46,13 +49,26 @@ def open_files(request: Request) -> list[tuple[TableFile, int]]:
         return file
 
     def look(_: object) -> list[tuple[str, int, str, Findings]]:
-        parts = request.once(partial(_names, request, source))
+        parts, others = request.once(partial(_names, request, source))
         files = [(name, held) for held, part in enumerate(parts) for name in part]
         kinds = request.team.map("", _format_of, [request.path / name for name, _ in files])
         looked_at = [(name, held, kind, Findings()) for (name, held), kind in zip(files, kinds, strict=True)]
-        for name, _, kind, found in looked_at:
-            opened(name, kind, found)
+        first, *_ = [opened(name, kind, found).names for name, _, kind, found in looked_at]
+        for other in others if request.rules.refuses_doubts else ():
+            if len(first) > 1 and {*map(folded, first)} == names_in(other):
+                raise UsageError(
+                    f"{source}: {other} has the columns of {files[0][0]}, expected one format for all files of a "
+                    f"table; save them alike, or choose some with a pattern such as '*{ending(files[0][0])}'"
+                )
         return looked_at
+
+    def names_in(name: str) -> set[str]:
+        """Return the folded names of the columns of a file that is not read; none if it is no table."""
+        notes, names = list(request.notes), []
+        with suppress(UsageError):
+            names = opened(name, request.once(partial(_format_of, request.path / name)), Findings()).names
+        request.notes[:] = notes
+        return set(map(folded, names))
 
     entries = request.prepared(key, look).about
     files = [(opened(name, kind, Findings(found)), held) for name, held, kind, found in entries]
@@ -67,7 +83,8 @@ def cache_key(request: Request, reader: str = "table") -> list[Any]:
     """Return all that decides whether a path is a table for this reader, and what its files are found to be."""
     schema, wanted = request.schema, [request.purpose, request.kinds, request.takes, request.task]
     of_run = schema and [bool(schema.roles), _known_names(request)]
-    return ["files", reader, os.path.realpath(request.path), request.options.chosen(), wanted, of_run]
+    totals = schema and [word for one in schema.columns for word in one.values if TOTAL.fullmatch(str(word))]
+    return ["files", reader, os.path.realpath(request.path), request.options.chosen(), wanted, of_run, totals]
 
 
 def _known_names(request: Request) -> list[str]:
@@ -95,12 +112,15 @@ def _with_data(names: Iterable[str]) -> list[str]:
     return [name for name in names if ending(name) in ENDINGS or not ABOUT_DATA.fullmatch(name)]
 
 
-def _names(request: Request, source: Path) -> list[list[str]]:
-    """Return the files of a path or pattern to train on and those held out, if they come split; else all."""
+def _names(request: Request, source: Path) -> tuple[list[list[str]], list[str]]:
+    """Return the files of a path or pattern to train on and those held out, if they come split; else all.
+
+    Also return some tables with other endings, but none that is named like a file that is read, as its copy would be.
+    """
     folder = request.path
     if not folder.is_dir():
         size(folder, "a table")
-        return [[""]]
+        return [[""]], []
     if source == folder:
         names = list(walk(folder))
     else:
@@ -109,12 +129,20 @@ def _names(request: Request, source: Path) -> list[list[str]]:
     names = files_in_use(names, request)
     if rated := [name for name in MOVIELENS if name in names]:
         request.note(f"of {folder.name}, only {rated[0]} is read")
-        return [rated[:1]]
+        return [rated[:1]], []
     if (chosen := usual_ending(names)) is None:
         raise UsageError(f"{source}: no tables, expected CSV, JSON Lines, Parquet, Arrow or xlsx files")
     tables = dict.fromkeys(name for name in _with_data(names) if ending(name) == chosen)
     note_others([name for name in names if name not in tables], f"{chosen} files", request.note)
-    return in_parts([*tables], request.note, request.rules) if request.purpose == "train" else [[*tables]]
+    stems = set(map(_stem, tables))
+    others = [name for name in names if ending(name) in ENDINGS and _stem(name) not in stems]
+    parts = in_parts([*tables], request.note, request.rules) if request.purpose == "train" else [[*tables]]
+    return parts, others[:: 1 + len(others) // OTHERS_OPENED]
+
+
+def _stem(name: str) -> str:
+    """Return the name of a file without its folders and its `ending`."""
+    return os.path.basename(name).lower().rpartition(ending(name) or ".")[0]
 
 
 def _name_columns(request: Request, source: TableFile) -> None:

@@ -93,6 +93,7 @@ class Partition(TableFile):
         self.file, self.path, self.format, self.tasks = file, file.path, file.format, file.tasks
         self.has_header, self.separator, self.nested = file.has_header, file.separator, file.nested
         self.units, self.vectors = file.units, file.vectors
+        self.with_points, self.uncomputed = file.with_points, file.uncomputed
         self.names = [*file.names, *own]
         self.values = {place: (own[name], every[name]) for place, name in enumerate(own, len(file.names))}
 

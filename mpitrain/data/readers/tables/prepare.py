@@ -72,6 +72,8 @@ class Prepared(NamedTuple):
     notes: list[str]
     fractions: list[int]  # the columns without a decimal mark that have other numbers than whole ones
     extents: list[list[Any]]  # of each column, as `Extent.to_list` gives them
+    trained: list[dict[str, int]]  # the `categories` of the files to train on; an empty list if none is held out
+    trained_missing: list[int]  # the `missing` cells of the files to train on
 
     @property
     def parts(self) -> list[np.ndarray]:
@@ -144,6 +146,9 @@ def _make(request: Request, readings: Sequence[Reading], conversion: Conversion,
     about: dict[str, Any] = {"words": words, "faults": faults[:1] + list(dict(faults).items()), "notes": notes}
     about["fractions"] = sorted({at for one in found for at in one["fractions"]})
     about["extents"] = [Extent.of_lists(own).to_list() for own in zip(*(one["extents"] for one in found), strict=True)]
+    own = [one for one, (reading, _) in zip(found, tasks, strict=True) if not reading.held_out]  # they come first
+    about["trained_missing"] = np.sum([[0] * len(columns), *(one["missing"] for one in own)], axis=0).tolist()
+    about["trained"] = request.once(lambda: _merged(draft, len(own), len(columns))) if len(own) < len(found) else []
     if faults:
         draft.shorten("cells", 0)
         return about | {"train": 0, "categories": [], "missing": [], "longest": 0}
@@ -164,7 +169,7 @@ def _make(request: Request, readings: Sequence[Reading], conversion: Conversion,
     if conversion.tokenizer is not None:
         join_scratch(draft, "ids", conversion.tokenizer.dtype, [one["ids"] for one in found])
     return about | {
-        "train": sum(one["rows"] for one, (reading, _) in zip(found, tasks, strict=True) if not reading.held_out),
+        "train": sum(one["rows"] for one in own),
         "categories": categories,
         "missing": np.sum([one["missing"] for one in found], axis=0).tolist(),
         "longest": max(one["longest"] for one in found),

@@ -1,5 +1,6 @@
 """Decide between two spellings of a column: the decimal mark of its numbers, or the order in its dates."""
 
+import re
 from collections.abc import Sequence
 
 from mpitrain.data.loading.request import Request
@@ -34,6 +35,9 @@ def spelling_of(
                 request.note(f"column {name}: the point in {profile.example!r} is read as a decimal one; {remedy}")
     else:
         spelling = fitting[0] if len(fitting) == 1 else request.options.dates or (None if fitting else was or "ymd")
+        if len(fitting) > 1 and re.match(r"\s*\d+\.", profile.example):  # with points the day is first, unless told
+            spelling = was if was and request.purpose == "train" else spelling or (None if was == "mdy" else "dmy")
+            was = ""
         remedy = "say whether the day or the month comes first with --dates dmy or --dates mdy"
     if spelling is None and was not in fitting:
         raise UsageError(f"{source.path}: column {name}: {profile.example!r} can be read in two ways; {remedy}")

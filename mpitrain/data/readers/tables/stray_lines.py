@@ -57,8 +57,11 @@ class UsualCells:
         return len(row) != width or among_values or (sparse and self.is_short(row, width))
 
 
-def notes_below(lines: Sequence[str], layout: Layout) -> int:
-    """Return how many of the last `lines` of a file are notes, with the empty ones between them."""
+def notes_below(lines: Sequence[str], layout: Layout, keeps_sparse: bool = False) -> int:
+    """Return how many of the last `lines` of a file are notes, with the empty ones between them.
+
+    If it `keeps_sparse` rows, one of the table's width with two filled cells is a note only below an empty row.
+    """
     rows: list[tuple[list[str], int]] = []  # each with the number of lines before it
     gaps = []  # the rows that follow an empty one
     parser, before, width = reader("".join(lines), layout.separator, layout.quoted), 0, len(layout.names)
@@ -82,6 +85,9 @@ def notes_below(lines: Sequence[str], layout: Layout) -> int:
             first = gap
     end = first
     while first > above and usual.is_note(rows[first - 1][0], width):
+        cells = rows[first - 1][0]
+        if keeps_sparse and len(cells) == width and sum(bool(cell.strip()) for cell in cells) > 1:
+            break
         first -= 1
     full = [at for at in range(first, end) if not usual.is_short(rows[at][0], width)]
     first = full[-1] + 1 if len(full) > 2 else first  # many full rows are samples of another kind

@@ -124,12 +124,15 @@ class Table:
         pairs = [(found[1], found[2]) if (found := OWN_CODE.fullmatch(text)) else ("", text) for text in given]
         self.resolved("--missing", [name for name, _ in pairs[len(stored) :] if name])
         pairs = [(one, code) for name, code in pairs for one in self.source.vectors.get(name, [name])]
-        codes_of = cache(Codes.of)
+        codes_of, run = cache(Codes.of), request.schema if request.purpose == "predict" else None
+        copied = {*run.identifiers} - {column.name for column in run.columns} if run else set()
+        request.variant.append(sorted(copied))
 
         def wrapped(source: TableFile) -> TableFile:
             named = [(self._find_place(source, name) if name else -1, code) for name, code in pairs]
             each = (tuple(code for at, code in named if at in (place, -1)) for place in range(len(source.names)))
-            return WithoutCodes(source, {place: codes_of(own) for place, own in enumerate(each) if own})
+            ids = {self._find_place(source, name) for name in copied}
+            return WithoutCodes(source, {at: codes_of(own) for at, own in enumerate(each) if own and at not in ids})
 
         return [(wrapped(source), held) for source, held in self.files]
 
@@ -366,7 +369,11 @@ class Table:
     def _find_place(self, source: TableFile, name: str) -> int | None:
         if id(source.names) not in self._places:
             self._places[id(source.names)] = Places(source.names)
-        return self._places[id(source.names)].find(name)
+        place = self._places[id(source.names)].find(name)
+        if place is not None and (found := source.names[place]) != name:
+            header = self.request.schema.header if self.request.schema else self.source.names
+            return None if name in header and found in header else place  # they are two columns, such as n and N
+        return place
 
     def place(self, source: TableFile, name: str) -> int:
         """Return the place of a column in a file. Raise `UsageError` if it has none of that name."""
@@ -390,6 +397,12 @@ class Table:
                 f"{self.source.path}: column {name} holds {self.source.nested[place]}, expected numbers, dates or "
                 f"text; leave it out with --ignore {name}"
             )
+        for source, _ in self.files:
+            if source.uncomputed and self._find_place(source, name) in source.uncomputed:
+                raise UsageError(
+                    f"{source.path}: column {name} has formulas that were never computed, expected their values; open "
+                    f"the file in a spreadsheet program, and save it again"
+                )
         profile = self.profiles[place]
         if kind in ("category", "text"):
             return Column(self.names[place], kind, values=tuple(profile.values) if kind == "category" else ())
@@ -416,10 +429,13 @@ class Table:
 
     def readings(self, columns: Sequence[Column]) -> list[Reading]:
         """Return where these columns are in each file."""
-        return [
-            Reading(source, {self.place(source, column.name): column for column in columns}, bool(held))
-            for source, held in self.files
-        ]
+
+        def of_file(source: TableFile) -> dict[int, Column]:
+            own = {self.place(source, column.name): column for column in columns}
+            typed = [at for at in source.with_points if at in own and own[at].spelling == ","]
+            return own | {at: own[at]._replace(spelling=".") for at in typed}
+
+        return [Reading(source, of_file(source), bool(held)) for source, held in self.files]
 
     def keys(self, names: Sequence[str]) -> Keys | None:
         """Return those of these columns that all files have, for the output of `predict`; None if there are none."""

@@ -229,4 +229,4 @@ def _read_texts(table: Table, names: list[str]) -> DescribedSamples:
         tokenizer=tokenizer.definition,
     )
     keys, column = table.keys((request.schema or schema).identifiers), column_reader(request, targets)
-    return assemble(request, Found(schema, parts, prepared.identity, keys=keys, column=column))
+    return assemble(request, Found(schema, parts, prepared.identity, keys=keys, column=column, cells=parts[0].inputs))

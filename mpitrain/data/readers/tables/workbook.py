@@ -1,12 +1,14 @@
 """Workbooks in xlsx, which openpyxl parses. A sheet is read as a CSV file in the cache, with a line for each row."""
 
 import marshal
+import re
 import warnings
 import zipfile
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
 from typing import IO, Any
 
@@ -14,6 +16,7 @@ import numpy as np
 
 from mpitrain.base.files import parsing
 from mpitrain.base.files.unpack_limit import CELL, PARSED_BYTE, Budget, check_room
+from mpitrain.data.editions import Rules
 from mpitrain.data.loading.cache import Draft
 from mpitrain.data.loading.extras import library
 from mpitrain.data.loading.request import Request
@@ -30,6 +33,11 @@ NEWLINE, RETURN = "\v", "\f"
 
 TAG = 500  # bytes of memory for a tag of XML in a tree
 
+BOOK = "xl/workbook.xml"
+MERGED = re.compile(rb'mergeCell ref="([A-Z]{1,3})(\d+):[A-Z]+(\d+)"')
+UNCOMPUTED = rb'<c r="([A-Z]{1,3})\d+"(?![^<>]* t="str")[^<>]*><f(?:[^<>]*/>|[^<]*</f>)(?:<v ?/>|<v>%b</v>)?</c>'
+SUMMARIES = 3  # so many formulas of a column may stand in rows of totals
+
 
 class Sheet(Delimited):
     """The sheet of a workbook that has one of the `known` names, or that --sheet names. Make it on the whole team."""
@@ -38,11 +46,14 @@ class Sheet(Delimited):
         choose = partial(_choose_sheet, request, path, known)
         title = found.of("sheet", lambda: request.once(choose, f"opening {path.name}"))
 
-        def make(draft: Draft) -> None:
-            lines = partial(_as_csv, path, title, draft, request.rules.keeps_cells_whole)
+        def make(draft: Draft) -> Any:
+            marks = Marks(set(map(folded, known)))
+            lines = partial(_as_csv, path, title, draft, request.rules, marks)
             draft.stream("csv", f"reading {path.name}", np.uint8, lines)
+            return request.once(lambda: (sorted(marks.with_points), marks.uncomputed))
 
-        entry = request.prepared(["sheet", str(path.relative_to(request.path)), title], make)
+        entry = request.prepared(["sheet", str(path.relative_to(request.path)), title, sorted(known)], make)
+        self.with_points, self.uncomputed = entry.about
         known = [*known, *(name.replace(" ", NEWLINE) for name in known)]  # a name has spaces for its line ends
         super().__init__(request, path, known, found, entry.folder / "csv")
         self.format = f"xlsx, sheet {title}"
@@ -171,12 +182,61 @@ def _filled(row: Sequence[Any], width: int) -> Sequence[Any]:
     return row[:end]
 
 
-def _as_csv(path: Path, title: str, draft: Draft, whole: bool) -> Iterator[bytes]:
+class Marks:
+    """What a sheet says of its cells besides their values. A row with one of the `names` is a header."""
+
+    def __init__(self, names: Collection[str]):
+        self.names = names
+        self.with_points: set[int] = set()
+        self.uncomputed: list[int] = []
+
+    def rows(self, path: Path, sheet: Any) -> Iterator[Sequence[Any]]:
+        """Yield the rows of a sheet, with the value of a merged cell in each of its rows, and collect the marks."""
+        with _faults(path):
+            merged = self._scan(sheet)
+        running: list[tuple[int, int, Any]] = []  # of each merged cell: its column, its last row, its value
+        for number, row in enumerate(_rows(path, sheet), 1):
+            running = [one for one in running if one[1] >= number]
+            if running and any(value is not None for value in row):
+                row = [*row, *[None] * (1 + max(at for at, _, _ in running) - len(row))]
+                for at, _, value in running:
+                    row[at] = value
+            if number in merged and number > 1 and not any(folded(_text(value)) in self.names for value in row):
+                running += [(at, last, row[at]) for at, last in merged[number] if at < len(row)]
+            self.with_points.update(at for at, value in enumerate(row) if type(value) is float and value % 1)
+            yield row
+
+    def _scan(self, sheet: Any) -> dict[int, list[tuple[int, int]]]:
+        """Find the formulas without values. Return the column and the last row of merged cells, by their first rows.
+
+        openpyxl tells of both only if it holds the whole sheet in memory.
+        """
+        from openpyxl.utils import column_index_from_string
+
+        archive = sheet.parent._archive
+        is_stale = BOOK in archive.namelist() and b'fullCalcOnLoad="1"' in archive.read(BOOK)
+        formula = re.compile(UNCOMPUTED % (b"0?" if is_stale else b""))  # XlsxWriter stores 0 for each formula
+        merged, formulas, rest = defaultdict(list), Counter[int](), b""
+        with sheet._get_source() as part:
+            for block in chain(iter(partial(part.read, BLOCK), b""), [b"<c "]):
+                text = rest + block
+                end = max(text.rfind(b"<c "), text.rfind(b"<mergeCell "), len(text) - BLOCK, 0)
+                text, rest = text[:end], text[end:]
+                for column, first, last in MERGED.findall(text):
+                    merged[int(first)].append((column_index_from_string(column.decode()) - 1, int(last)))
+                if b"<f" in text:
+                    formulas.update(column_index_from_string(column.decode()) - 1 for column in formula.findall(text))
+        self.uncomputed = [at for at, count in formulas.items() if count > SUMMARIES]
+        return merged
+
+
+def _as_csv(path: Path, title: str, draft: Draft, rules: Rules, marks: Marks) -> Iterator[bytes]:
     """Yield a sheet as CSV. Its width is known only at its end, so the rows wait in a scratch file."""
     text_budget, empty_budget = Budget(path, what="the text of its cells"), Budget(path)
     width = rows = cells = last = 0
+    whole, rows_of = rules.keeps_cells_whole, marks.rows if rules.trusts_typed_cells else _rows
     with _sheets_of(path) as sheets, draft.writing(), (draft.scratch / "rows").open("w+b") as scratch:
-        for number, row in enumerate(_rows(path, sheets[title]), 1):
+        for number, row in enumerate(rows_of(path, sheets[title]), 1):
             if not whole and number <= 1000:  # cells that have only a format count as columns
                 width = max(width, len(row))
             if not row and number % 1024:
@@ -192,10 +252,13 @@ def _as_csv(path: Path, title: str, draft: Draft, whole: bool) -> Iterator[bytes
             if not empty_budget.has_room(empty := CELL * (rows * width - cells + 8 * (number - rows))):
                 check_room(path, empty, what=f"the empty cells of {counted(number, 'row')} and {width:,} columns")
         scratch.seek(0)
-        block = bytearray()
+        block, nothing = bytearray(), b"\r\n"
+        if rules.keeps_empty_rows:
+            check_room(path, last * width, what=f"the empty cells of {counted(last, 'row')} and {width:,} columns")
+            nothing = (b"," * (width - 1) or b'""') + nothing
         for _ in range(rows):
             gap, line, count = marshal.load(scratch)
-            block += b"\r\n" * gap + line + b"," * (width - count) + b"\r\n"
+            block += nothing * gap + line + b"," * (width - count) + b"\r\n"
             if len(block) > BLOCK:
                 yield bytes(block)
                 block.clear()
