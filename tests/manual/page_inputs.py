@@ -1,6 +1,5 @@
 """The files that pages take for the reader's own. One is written before the first step that has its name."""
 
-import h5py
 import numpy as np
 from own_files import HEADER, plants, write_photos, write_table
 from page_steps import ROOT
@@ -16,6 +15,8 @@ def write_words(path):
 
 
 def write_fields(path):
+    import h5py  # which the environment of the suite `torch` lacks
+
     with h5py.File(path, "w") as file:
         file["u"], file["v"] = np.random.default_rng(0).random((2, 20, 16, 16), np.float32)
 
