@@ -6,6 +6,10 @@ The import also gives torch.distributed a backend:
     torch.distributed.init_process_group("mpitrain")
 
 under mpirun or srun. Rank, size and addresses are those of the job; no environment variable need be set.
+
+The backend takes more than gloo: tensors that are not contiguous, `all_gather` of unequal sizes, and `ReduceOp.AVG` of
+integers, which rounds towards zero. A group's methods take one tensor, not a list with one for each GPU. A callback of
+a future may make collectives of the same group, but must not wait for a later one.
 """
 
 from typing import TYPE_CHECKING, Any

@@ -7,6 +7,8 @@ So the parent's code runs once. All ranks run the script after all if rank 0 tur
 group or a `State`, uses MPI, or ends without a spawn. If the user's code names no spawn, they all begin at once. A
 later spawn, as inside a library, turns the other ranks into children. On one node the arguments travel as they would to
 child processes: queues and tensors stay shared.
+
+A window or a file of MPI does not count as such a use: before those, a parent must call `MPI.COMM_WORLD.barrier()`.
 """
 
 import ast

@@ -4,6 +4,8 @@ While CPython makes a frame's object or copies its variables, it holds a bare po
 object is freed just then, its finaliser may release the GIL, as PyTorch's tensors do. The thread goes on, returns from
 the function, and CPython reads and writes memory that is another frame's. So nothing may be freed in these moments:
 neither by the garbage collector, which Python 3.11 runs inside allocations, nor by the copy itself.
+
+While a stack is read, the program's `sys.getrefcount` of a local variable may be too high.
 """
 
 import sys

@@ -115,7 +115,8 @@ class State:
         path: The folder of the run. All ranks must see it.
         start: A checkpoint of another run from which this one branches, as for `fit`.
         settings: Your hyperparameters by name, as for `fit`.
-        world: The ranks that train, such as virtual ones. Default: all ranks of the job.
+        world: The ranks that train. Default: all ranks of the job. Virtual ranks share one thread, so with those open
+            `torch.autocast` inside `for batch in step`, not around it.
         save_every: Steps such as 500, or a time such as "30s", "10m" or "2h". It is also saved after each epoch.
         keep: How many checkpoints stay, the newest.
         progress: "live", "plain", "auto" or "none", as for `fit`.
