@@ -143,6 +143,8 @@ def on_mesh(side, layer, x):
 
 USES = {"second derivative": second_derivative, "ONNX": onnx, "PyTorch": pytorch, "packing": packed}
 USES |= {side: partial(on_mesh, side) for side in ("data", "pipeline", "tensor", "expert", "sequence", "space")}
+EVERYWHERE = ("data", "pipeline")
+"""The uses that every layer allows, and for which the table has no column."""
 
 
 def outcome(use, name, mixin=None):
@@ -156,18 +158,19 @@ def outcome(use, name, mixin=None):
         return "no"
 
 
-def row_of(name):
+def cells_of(name):
+    """Return the cells of a layer in the manual's table, where layers with equal cells share a row."""
     mixins = (None,) if name == "CrossAttention" else (None, Mirrored)  # a module has no forward to override
     cells = {use: "/".join(dict.fromkeys(outcome(use, name, mixin) for mixin in mixins)) for use in USES}
-    assert cells.pop("pipeline") == "yes"
-    return f"| `{name}` | {' | '.join(cells.values())} |\n"
+    assert [cells.pop(use) for use in EVERYWHERE] == ["yes", "yes"]
+    return " | ".join(cells.values())
 
 
 @pytest.mark.thorough(except_for=["SwiGLU"])
 @pytest.mark.parametrize("name", NAMES)
 def test_the_manual_says_what_works_where(name):
-    row = row_of(name)
-    assert name not in nn.__all__ or row in PAGE.read_text(), __doc__
+    row = rf"(?m)^\|[^|]*`{name}`[^|]*\| {re.escape(cells_of(name))} \|$"
+    assert name not in nn.__all__ or re.search(row, PAGE.read_text()), __doc__
 
 
 @pytest.mark.thorough
@@ -190,6 +193,11 @@ def test_a_definition_computes_what_the_kernels_do(name):
 
 
 if __name__ == "__main__":
-    table = f"| layer | {' | '.join(use for use in USES if use != 'pipeline')} |\n{'| --- ' * len(USES)}|\n"
-    table += "".join(row_of(name) for name in NAMES if name in nn.__all__)
+    columns = ["layer", *(use for use in USES if use not in EVERYWHERE)]
+    rows = {}
+    for name in NAMES:
+        if name in nn.__all__:
+            rows.setdefault(cells_of(name), []).append(f"`{name}`")
+    table = f"| {' | '.join(columns)} |\n{'| --- ' * len(columns)}|\n"
+    table += "".join(f"| {', '.join(names)} | {cells} |\n" for cells, names in rows.items())
     PAGE.write_text(re.sub(r"(?m)^\| layer \|.*\n(\|.*\n)*", table, PAGE.read_text()))
