@@ -495,6 +495,11 @@ def _read_buffers(learner: BoundLearner, buffers: Sequence[SavedArray]) -> np.nd
             own[places] = world.scatter(rows, part, algorithm=TREE)
         else:
             own[places] = world.bcast(part if rows is None else rows, algorithm=TREE)
+    stages = learner.partition.stage.world
+    if stages.size > 1 and world.size in counts:  # they share one row; on another mesh each has had its own
+        every = np.tile(own, stages.size)
+        stages.allgather(every)
+        return mean_of_rows(every.reshape(stages.size, -1))
     return own
 
 
