@@ -3,7 +3,8 @@
     a round of means     x += w (incoming - x)       of each neighbour that is heard: the others' weight stays at home
     a round of push-sum  x = kept * x + w incoming   a share that cannot be delivered stays with its sender
 
-Push-sum keeps the sum so. Means do not: a message that is missed in one direction moves the mean of all ranks.
+Push-sum keeps the sum so. Means do not: a message that is missed in one direction moves the mean of all ranks. So
+an array that carries the weight of push-sum treats a crashed rank or a cut link as push-sum does, on any graph.
 
 With `RunningSums` a lost message moves nothing in the end. A rank sends the sum of all that it has ever sent to a
 neighbour, who subtracts the sum that it heard last. So the next message that arrives makes up for the lost ones. Here
@@ -66,7 +67,10 @@ class RunningSums:
 
     Attributes:
         moved: All that these gossips have added to the array. Its sum over the ranks is 0 while they keep the mean.
+        has_weight: Whether the array carries the weight of push-sum.
     """
+
+    has_weight = False
 
     def __init__(self, array: np.ndarray, lost_share: float):
         self.array = array  # kept alive, since it is known by its address
@@ -112,6 +116,8 @@ class LossyRound(Messages):
         rank, sums, counts = self._messenger.rank, self._sums, self._messenger.fabric.silence.counts
         own = self._array.astype(wide_type(self._array.dtype), copy=False)
         change = np.zeros_like(own) if self._means else -self._share_that_left() * own
+        if self._means and sums is not None and sums.has_weight:
+            change += (_silenced(self._sent, self._sends) - _silenced(self._heard, self._receives)) * own
         for (peer, weight), receive in zip(self._heard.items(), self._receives, strict=True):
             missed = receive.missed
             if rank.retired is None:
@@ -137,6 +143,12 @@ class LossyRound(Messages):
             for weight, send in zip(self._sent.values(), self._sends, strict=True)
             if not send.missed or (send.missed.lost and self._sums is not None)
         )
+
+
+def _silenced(weights: dict[int, float], requests: Requests) -> float:
+    """Return the sum of the `weights` of those messages that a crash or a cut has stopped."""
+    pairs = zip(weights.values(), requests, strict=True)
+    return sum(weight for weight, request in pairs if request.missed and not request.missed.lost)
 
 
 def lossy_steps(

@@ -157,11 +157,12 @@ class SGP(Gossip):
     """Stochastic gradient push: gossip by push-sum, which also works on directed graphs.
 
     `masters` are the paper's x, `weight` its w, which travels before them; the network reads x / w. On graphs where
-    all ranks take means w stays 1."""
+    all ranks take means w stays 1, until a rank crashes or a link is cut."""
 
     kept: tuple[str, ...] = ("weight",)
     pushes = True
     outlives = ("lose", "crash", "cut")
+    _mean_weights: tuple[float, ...] = 1.0, 1.0  # of x, and of its moving average; faults take some away
 
     def __init__(
         self,
@@ -179,7 +180,10 @@ class SGP(Gossip):
         self.weight = message[:1]
         self.weight[...] = 1
         super().__init__(world, layout, updating, dtype=dtype, masters=message[HEADER:], **options)
-        if not self.mix_by(message, graph, average) and self.copy is None:
+        takes_means = self.mix_by(message, graph, average)
+        if self.running_sums is not None:
+            self.running_sums.has_weight = True
+        if self.copy is None and (self.running_sums is not None or not takes_means):
             self.values = self.masters.copy()
         self.average_weight = 1.0  # the w of the moving average of x
         if self.update.average is not None:
@@ -201,16 +205,27 @@ class SGP(Gossip):
             self.weight[...] = 1  # as the mean of all weights is
 
     def _stand_in(self, replace_if_crashed: Callable[[Array], Array]) -> None:
-        """Also scale x and w, so that the mean of w is 1 again: crashed ranks and lost messages hold some of it."""
         super()._stand_in(replace_if_crashed)
-        mean = replace_if_crashed(self.weight)
-        self.masters /= mean
-        self.weight /= mean
-        if self.update.average is not None:
-            mean = replace_if_crashed(weight := np.array([self.average_weight]))
-            self.update.average.average /= mean.item()
-            self.average_weight = (weight / mean).item()
+        own = np.array([self.weight[0], self.average_weight], float)
+        self._mean_weights = tuple(replace_if_crashed(own).tolist())
+        self.weight[...] = own[0]
+        self.average_weight = float(own[1])
         self.publish()
+
+    def join(self) -> None:
+        super().join()
+        if (weight := self._mean_weights[self.update.average is not None]) != 1:
+            self.masters /= weight
+
+    def own_state(self) -> dict[str, Array]:
+        """Scale x and w so that the mean of w is 1: a reader takes the mean of x for the model."""
+        state, (weight, of_average) = super().own_state(), self._mean_weights
+        weights = {"values": weight, "weight": weight, "average.average": of_average, "average_weight": of_average}
+        return state | {name: state[name] / one for name, one in weights.items() if name in state and one != 1}
+
+    def load_state(self, state: Mapping[str, Array]) -> None:
+        super().load_state(state)
+        self._mean_weights = 1.0, 1.0
 
     def _is_vector(self, array: Array) -> bool:
         is_weight = array is self.weight and isinstance(self.layout, ShardLayout)  # a shard may have one element, too

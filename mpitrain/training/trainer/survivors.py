@@ -155,7 +155,8 @@ class Survivors:
         if graph is None:
             return
         rounds = weights_of_rounds(graph, len(members))
-        can_heal = all(one.means for one in rounds)  # push-sum's weights would vanish meanwhile
+        pushes = getattr(self._strategy, "pushes", False)  # where a graph is directed, its weights vanish during a cut
+        can_heal = all(one.means and (not pushes or one.heard == one.sent) for one in rounds)
 
         def is_open(source: int, target: int) -> bool:
             cuts = job.silence.cut_by(job.fabric.route(members[source], members[target]).links)

@@ -49,8 +49,8 @@ def own_and_mean(trainer):
 @pytest.mark.parametrize("strategy", ["gossip", "dpsgd", "quasi_global", "sgp"])
 def test_what_is_evaluated_is_the_mean_of_the_living(strategy):
     outcome = trained(strategy, [CRASH, LOSE], own_and_mean)
-    masters, _, means = zip(*(found for _, found in outcome.results), strict=True)
-    np.testing.assert_allclose(means[0], np.mean(masters[1:], axis=0), atol=1e-6)
+    masters, weights, means = zip(*(found for _, found in outcome.results), strict=True)
+    np.testing.assert_allclose(means[0], np.sum(masters[1:], axis=0) / sum(weights[1:]), atol=1e-6)
     assert abs(means[0] - np.mean(masters, axis=0)).max() > 1e-4
     assert [done.samples for done, _ in outcome.results] == [0, 8, 8, 8, 8]
     assert outcome.crashed == {0: LATE}
@@ -62,6 +62,36 @@ def test_push_sum_divides_by_the_weight_of_the_living():
     masters, weights, means = zip(*(found for _, found in outcome.results[1:]), strict=True)
     assert abs(sum(weights) - 4) > 0.05
     np.testing.assert_allclose(means[0], np.sum(masters, axis=0) / sum(weights), atol=1e-6)
+
+
+def mixed_by_sgp(faults, evaluates=False, steps=40, **options):
+    """Return a number of each rank's model after some steps that only mix. Rank r begins with r * r."""
+    points, labels = np.eye(10, 2, dtype=np.float32), np.arange(10) % 2
+    samples = Features("points", 2, points, labels, points, labels)
+
+    def program(world):
+        given = {"strategy": "sgp", "lr": 0, "batch": 2, "epochs": steps} | options
+        with mpitrain.Trainer(world, nn.Sequential(nn.Linear(2, 2)), models.CLASSES, samples, **given) as trainer:
+            trainer.strategy.masters[...] = world.rank**2
+            for step in range(steps):
+                trainer.step()
+                if evaluates and step < 4:
+                    trainer.evaluate()
+            return trainer.strategy.values[0]
+
+    return virtual.run(program, 5, Network.flat(1e-4, 1e-9, 0, faults=tuple(faults), gossip_wait=0.01)).results
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(("fault", "mean"), [(Fault("crash", 0), 7.5), (Fault("cut", (0, 1)), 6)])
+def test_sgp_keeps_the_mean_of_the_living_on_its_default_graph(fault, mean):
+    np.testing.assert_allclose(mixed_by_sgp([fault, Fault("lose", 0.1)], steps=60)[1:], mean, atol=0.02)
+
+
+@pytest.mark.thorough
+def test_an_evaluation_does_not_change_what_sgp_computes():
+    found = (mixed_by_sgp([Fault("lose", 0.3)], evaluates, 8, topology=DIRECTED) for evaluates in (False, True))
+    np.testing.assert_array_equal(*found)
 
 
 @pytest.mark.thorough
