@@ -16,8 +16,8 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from fractions import Fraction
-from functools import lru_cache, reduce
-from itertools import cycle
+from functools import lru_cache, partial, reduce
+from itertools import cycle, islice
 from typing import NamedTuple
 
 import numpy as np
@@ -38,6 +38,11 @@ MOST_SQUARINGS = 40
 """After 2 ** 40 periods of a graph, rounding would decide what is left."""
 
 NEAR = 0.01
+
+TRIAL_ROUNDS = 2000
+
+Mix = Callable[[np.ndarray], np.ndarray]
+"""Multiplies a vector with a number for each rank by the matrix of a round."""
 
 
 class Consensus(NamedTuple):
@@ -197,6 +202,36 @@ def consensus(algorithm: Algorithm, size: int) -> Consensus:
         return float(np.linalg.norm(product / product.sum(axis=1, keepdims=True) - 1 / size, 2))
 
     return _until_near([_dense(rows, size) for rows in rounds], np.eye(size), np.matmul, left_by)
+
+
+def mixes_of(algorithm: Algorithm, size: int) -> list[Mix]:
+    """Return a function for each round of a gossip. A call costs as much as the round has edges."""
+
+    def mix(ranks: np.ndarray, peers: np.ndarray, weights: np.ndarray, values: np.ndarray) -> np.ndarray:
+        return np.bincount(ranks, weights * values[peers], size)
+
+    mixes = list[Mix]()
+    for rows in map(rows_of, each_round(algorithm, size)):
+        entries = [(rank, peer, weight) for rank, row in enumerate(rows) for peer, weight in row.items()]
+        mixes.append(partial(mix, *map(np.array, zip(*entries, strict=True))))
+    return mixes
+
+
+def is_stable(mixes: list[Mix], size: int, step: Callable[[Mix, np.ndarray, np.ndarray], None]) -> bool:
+    """Return whether random differences between the ranks stay bounded under a method that gossips.
+
+    Its `step` gets a round, and changes in place each rank's model and one more number of its state. This is a trial,
+    since eigenvalues would cost the cube of the ranks.
+    """
+    models, states = np.random.RandomState(0).standard_normal(size), np.zeros(size)
+    spreads = [float(models.std())]
+    for mix in islice(cycle(mixes), max(TRIAL_ROUNDS, 8 * len(mixes))):
+        step(mix, models, states)
+        spreads.append(float(models.std()))
+        if not 1e-9 < spreads[-1] < 1e3:
+            return spreads[-1] < 1
+    _, earlier, _, last = np.array_split(spreads, 4)
+    return not mixes or bool(last.max() <= 1.01 * earlier.max())
 
 
 def _is_circulant(rows: Sequence[dict[int, float]]) -> bool:

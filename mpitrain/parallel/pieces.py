@@ -302,3 +302,35 @@ def held_before(cut: Cut | None, shape: tuple[int, ...], index: int) -> int:
     groups, rest = divmod(index, shape[cut.axis] // cut.groups * row)
     width = (cut.stop - cut.start) * row
     return groups * width + min(max(rest - cut.start * row, 0), width)
+
+
+def fragments_of(layout: Layout, count: int) -> list[list[slice]]:
+    """Cut the whole model into `count` even fragments. Return the ranges that each has in a rank's vectors."""
+    whole = whole_of(layout)
+    return [_held_of(share(whole.size, number, count), whole, layout) for number in range(count)]
+
+
+def whole_of(layout: Layout) -> Layout:
+    """Return the layout of the whole model, of which a rank's `layout` may be a part."""
+    held = layout.source if isinstance(layout, ShardLayout) else layout
+    return held._whole or held
+
+
+def _held_of(fragment: range, whole: Layout, layout: Layout) -> list[slice]:
+    """Return the ranges of a rank's vector that belong to a `fragment` of the `whole` model's elements."""
+    if isinstance(layout, ShardLayout):
+        return [
+            span for span in map(layout.part.of, _held_of(fragment, whole, layout.source)) if span.start < span.stop
+        ]
+    offsets = {slot.name: slot.offset for slot in whole.aligned(1).slots}
+    spans: list[slice] = []
+    for slot in layout.slots:
+        shape = whole.parameters[slot.name].shape
+        if not (size := math.prod(slot.shape)):
+            continue
+        within = (min(max(0, at - offsets[slot.name]), math.prod(shape)) for at in (fragment.start, fragment.stop))
+        start, stop = (held_before(slot.cut, shape, at) for at in within)
+        if start < stop:
+            span = slice(slot.offset + start, slot.offset + stop if stop < size else layout._end(slot))
+            spans.append(slice(spans.pop().start, span.stop) if spans and spans[-1].stop == span.start else span)
+    return spans

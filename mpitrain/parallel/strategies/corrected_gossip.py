@@ -23,8 +23,7 @@ Nothing overlaps the message. A gradient at a model that lacks the last mixing c
 
 import math
 from collections.abc import Callable
-from functools import lru_cache
-from itertools import cycle, islice
+from functools import lru_cache, partial
 from typing import Any
 
 import numpy as np
@@ -43,7 +42,7 @@ WINDOW = 8
 """One in so many messages carries gradients, if any does."""
 FORGET = 0.002
 """The share of a correction that each message drops. Else rounding errors in its sum over the ranks would pile up."""
-MOST_HALVINGS, TRIAL_ROUNDS = 12, 2000
+MOST_HALVINGS = 12
 
 
 class CorrectedGossip(CorrectingGossip):
@@ -138,36 +137,22 @@ class CorrectedGossip(CorrectingGossip):
 @lru_cache(maxsize=64)
 def stable_gain(graph: Algorithm, size: int) -> float:
     """Return the gain for a graph. For a custom one it is halved until 1.5 times as much would still be stable."""
-    from mpitrain.analysis.consensus import each_round, rounds_of, rows_of
+    from mpitrain.analysis.consensus import is_stable, mixes_of, rounds_of
 
     gain = 1 / max(4, math.ceil(math.log2(size)))
     if catalogued(graph):  # base takes up to twice as many rounds to the mean, and the drift must be as much slower
         return min(gain, 1 / max(1, rounds_of(graph, size))) if graph.steps is base.gossip.steps else gain
-    rounds = []
-    for rows in map(rows_of, each_round(graph, size)):
-        entries = [(rank, peer, weight) for rank, row in enumerate(rows) for peer, weight in row.items()]
-        rounds.append([np.array(column) for column in zip(*entries, strict=True)])
+    mixes = mixes_of(graph, size)
     for _ in range(MOST_HALVINGS):
-        if not rounds or not _grows(rounds, size, 1.5 * gain):
+        if is_stable(mixes, size, partial(_step_without_gradients, 1.5 * gain)):
             break
         gain /= 2
     return gain
 
 
-def _grows(rounds: list[list[np.ndarray]], size: int, gain: float) -> bool:
-    """Return whether random differences between the models grow. A round is its ranks, their peers and the weights.
-
-    This costs as much as the graph has edges; eigenvalues would cost the cube of the ranks.
-    """
-    models, drifts = np.random.RandomState(0).standard_normal(size), np.zeros(size)
-    spreads = [float(models.std())]
-    for ranks, peers, weights in islice(cycle(rounds), max(TRIAL_ROUNDS, 8 * len(rounds))):
-        drifts *= 1 - FORGET
-        sent = models + drifts
-        models = np.bincount(ranks, weights * sent[peers], size).astype(float)
-        drifts += gain * (models - sent)
-        spreads.append(float(models.std()))
-        if not 1e-9 < spreads[-1] < 1e3:
-            return spreads[-1] > 1
-    _, earlier, _, last = np.array_split(spreads, 4)
-    return bool(last.max() > 1.01 * earlier.max())
+def _step_without_gradients(gain: float, mix: Callable[..., Array], models: Array, drifts: Array) -> None:
+    """Change one number of all ranks' `models` and `drifts`, as a step does."""
+    drifts *= 1 - FORGET
+    sent = models + drifts
+    models[...] = mix(sent)
+    drifts += gain * (models - sent)

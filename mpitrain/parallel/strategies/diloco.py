@@ -20,8 +20,8 @@ Both means are over the neighbours, and travel as one vector.
     Kolehmainen et al., NoLoCo: no-all-reduce low communication training method for large models, 2025
 """
 
-import math
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, ClassVar
 
 import numpy as np
@@ -29,19 +29,21 @@ import numpy as np
 from mpitrain.base.array import Array
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import GraphLike
-from mpitrain.data import share
+from mpitrain.engines.agreement import from_rank_0
 from mpitrain.errors import UsageError
 from mpitrain.nn.layout import Layout
 from mpitrain.ops.flat import drop_tiny
 from mpitrain.parallel.compressors import Compressor, compressor_for
 from mpitrain.parallel.error_feedback import ErrorFeedback
-from mpitrain.parallel.pieces import ShardLayout, held_before
+from mpitrain.parallel.pieces import fragments_of, whole_of
 from mpitrain.parallel.strategies.own_models import OwnModels
 from mpitrain.parallel.update import Update
 from mpitrain.world import Work, World
 
 MOMENTUM, MOMENTUM_ON_A_GRAPH = 0.9, 0.5
 """The defaults, which are those of the two papers."""
+
+TRIED_GAMMAS = 0.75, 0.6, 0.45, 0.3
 
 
 class DiLoCo(OwnModels):
@@ -82,10 +84,8 @@ class DiLoCo(OwnModels):
         self.message[...] = 0
         if compress is not None:
             self.feedback = ErrorFeedback(world, compressor_for(compress, layout, world.rank), self.masters)
-        held = layout.source if isinstance(layout, ShardLayout) else layout
-        whole = held._whole or held
-        count = 1 if compress is not None else min(fragments, every, max(1, whole.size))
-        self.fragments = [_held_of(share(whole.size, number, count), whole, layout) for number in range(count)]
+        count = 1 if compress is not None else min(fragments, every, max(1, whole_of(layout).size))
+        self.fragments = fragments_of(layout, count)
         self._gossip = outer_graph(graph, world.size, algorithm) if graph else None
         if self._gossip is None:
             self._plans_of = [
@@ -96,7 +96,7 @@ class DiLoCo(OwnModels):
         elif compress is None:
             self._graph, self.collectives = self._gossip.name, ("gossip",)
             self.momentum = MOMENTUM_ON_A_GRAPH if momentum is MOMENTUM else momentum
-            self.gamma = gamma or _stable_gamma(self._gossip, world, self.momentum)
+            self.gamma = gamma or _stable_gamma(self._gossip, world, self.momentum, outer_lr)
         else:
             raise UsageError(f"diloco(graph={self._gossip.name}): expected the compressor topk, or none", agreed=True)
         self._under_way: list[Work] = []
@@ -192,34 +192,34 @@ def outer_graph(graph: GraphLike, size: int, algorithm: object) -> Algorithm:
     return found
 
 
-def _stable_gamma(graph: Algorithm, world: World, momentum: float) -> float:
+def _stable_gamma(graph: Algorithm, world: World, momentum: float, outer_lr: float) -> float:
     """Return 1 for a fixed, undirected graph, as in NoLoCo. Else return less, so that it is stable. Collective.
 
     A directed graph has complex eigenvalues. They lie in a disc, which times gamma must fit into the ellipse in which
     momentum converges. That has the semi-axes 1 + momentum and 1 - momentum. Rounds that change act like such a graph.
+    Few graphs reach that bound, and on unequal data the models stay 1 / gamma apart. So rank 0 tries larger values.
     """
     program = graph.schedule(world.size).program(world.rank)
     is_directed = any({one.peer for one in step.send} != {one.peer for one in step.recv} for step in program)
     own = np.array([is_directed or len(program) > 1, max((len(step.recv) for step in program), default=0)])
     is_careful, heard = world.allreduce(own, "max").tolist()
-    return min(1.0, (1 + 1 / heard) * (1 - momentum) ** 2 / (1 + momentum)) if is_careful else 1.0
+    if not is_careful:
+        return 1.0
+    bound = min(1.0, (1 + 1 / heard) * (1 - momentum) ** 2 / (1 + momentum))
+    return max(bound, from_rank_0(world, partial(_tried_gamma, graph, world.size, momentum, outer_lr)))
 
 
-def _held_of(fragment: range, whole: Layout, layout: Layout) -> list[slice]:
-    """Return the ranges of a rank's vector that belong to a `fragment` of the `whole` model's elements."""
-    if isinstance(layout, ShardLayout):
-        return [
-            span for span in map(layout.part.of, _held_of(fragment, whole, layout.source)) if span.start < span.stop
-        ]
-    offsets = {slot.name: slot.offset for slot in whole.aligned(1).slots}
-    spans: list[slice] = []
-    for slot in layout.slots:
-        shape = whole.parameters[slot.name].shape
-        if not (size := math.prod(slot.shape)):
-            continue
-        within = (min(max(0, at - offsets[slot.name]), math.prod(shape)) for at in (fragment.start, fragment.stop))
-        start, stop = (held_before(slot.cut, shape, at) for at in within)
-        if start < stop:
-            span = slice(slot.offset + start, slot.offset + stop if stop < size else layout._end(slot))
-            spans.append(slice(spans.pop().start, span.stop) if spans and spans[-1].stop == span.start else span)
-    return spans
+def _tried_gamma(graph: Algorithm, size: int, momentum: float, outer_lr: float) -> float:
+    """Return the largest of `TRIED_GAMMAS` of which 4/3 are still stable; 0 if there is none."""
+    from mpitrain.analysis.consensus import is_stable, mixes_of
+
+    def step(gamma: float, learnt: float, mix: Callable[..., Array], starts: Array, velocities: Array) -> None:
+        velocities *= momentum
+        velocities += gamma * starts + (outer_lr * learnt - gamma) * mix(starts)
+        starts -= velocities
+
+    mixes = mixes_of(graph, size)
+    for gamma in TRIED_GAMMAS:  # the local steps go from none to all of the way to the minimum
+        if all(is_stable(mixes, size, partial(step, 4 / 3 * gamma, learnt)) for learnt in (0.0, 1.0)):
+            return gamma
+    return 0.0

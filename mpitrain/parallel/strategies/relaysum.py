@@ -23,6 +23,7 @@ from mpitrain.collectives.catalogue import GraphLike
 from mpitrain.collectives.double_tree import two_trees
 from mpitrain.collectives.graph_weights import both_ways, tree_from
 from mpitrain.nn.layout import Layout
+from mpitrain.parallel.pieces import fragments_of
 from mpitrain.parallel.strategies.own_models import OwnModels
 from mpitrain.parallel.update import Update
 from mpitrain.world import World
@@ -38,10 +39,10 @@ class RelaySum(OwnModels):
         self, world: World, layout: Layout, updating: Callable[..., Update], *, graph: GraphLike = "", **options: Any
     ):
         super().__init__(world, layout, updating, **options)
-        xp, rank, middle = namespace(self.masters), world.rank, len(self.masters) // 2
+        xp, rank = namespace(self.masters), world.rank
         self.sums_heard = self.first, self.second, self.third = [xp.zeros_like(self.masters) for _ in range(3)]
         self.counts = np.zeros((2, 3))  # by tree and neighbour
-        self.halves = slice(0, middle), slice(middle, None)
+        self.halves = fragments_of(layout, 2)  # the same on any mesh
         self.neighbours = [tree.children[rank] + [tree.parents[rank]] * (rank > 0) for tree in two_trees(world.size)]
         if graph:
             self._take_graph(graph)
@@ -64,23 +65,30 @@ class RelaySum(OwnModels):
         before = self.masters.copy()
         moved = super().learn(lr)
         with self.exchanging():
-            works, messages = [], []
-            for half, peers, counts in zip(self.halves, self.neighbours, self.counts, strict=True):
-                sums = [heard[half] for heard in self.sums_heard[: len(peers)]]
-                total, number = sum(sums, self.masters[half] - before[half]), 1 + counts[: len(peers)].sum()
+            works, messages, counted = [], [], self.counts.copy()
+            for tree, (half, peers) in enumerate(zip(self.halves, self.neighbours, strict=True)):
+                numbers = 1 + counted[tree, : len(peers)].sum() - counted[tree]
                 for place, peer in enumerate(peers):
-                    count = number - counts[place : place + 1]
-                    mean = before[half] + (total - sums[place]) / count.item()
-                    messages.append((mean, count))
-                    works += [self.world.start_send(mean, peer), self.world.start_send(count, peer)]
-                    works += [self.world.start_recv(sums[place], peer)]
-                    works += [self.world.start_recv(counts[place : place + 1], peer)]
+                    messages.append(count := numbers[place : place + 1])
+                    works += [self.world.start_send(count, peer)]
+                    works += [self.world.start_recv(self.counts[tree, place : place + 1], peer)]
+                for span in half:
+                    sums = [heard[span] for heard in self.sums_heard[: len(peers)]]
+                    total = sum(sums, self.masters[span] - before[span])
+                    for place, peer in enumerate(peers):
+                        messages.append(mean := before[span] + (total - sums[place]) / numbers[place].item())
+                        works += [self.world.start_send(mean, peer), self.world.start_recv(sums[place], peer)]
             for work in works:
                 work.wait()
             for half, peers, counts in zip(self.halves, self.neighbours, self.counts, strict=True):
-                model, numbers = self.masters[half], counts[: len(peers)].tolist()
-                heard = [(vector[half], count) for vector, count in zip(self.sums_heard, numbers, strict=False)]
-                model += sum(count * (mean - model) for mean, count in heard) / (1 + sum(numbers))
-                for mean, count in heard:
-                    mean[...] = count * (mean - model)
+                for span in half:
+                    self._take_mean(span, counts[: len(peers)].tolist())
         return moved
+
+    def _take_mean(self, span: slice, counts: list[float]) -> None:
+        """Replace a range of the model by its mean with those that have come, each of which stands for `counts`."""
+        model = self.masters[span]
+        heard = [(vector[span], count) for vector, count in zip(self.sums_heard, counts, strict=False)]
+        model += sum(count * (mean - model) for mean, count in heard) / (1 + sum(counts))
+        for mean, count in heard:
+            mean[...] = count * (mean - model)

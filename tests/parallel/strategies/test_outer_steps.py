@@ -117,7 +117,7 @@ def onwards(rank, size):
 
 
 @pytest.mark.parametrize(
-    ("graph", "size", "gamma"), [(pairs, 6, 1 / 3), ("ring", 1, 1), ("ring", 5, 1), ("one_peer_exponential", 5, 1 / 3)]
+    ("graph", "size", "gamma"), [(pairs, 6, 0.75), ("ring", 1, 1), ("ring", 5, 1), ("one_peer_exponential", 5, 0.75)]
 )
 def test_diloco_on_a_graph_takes_nolocos_step_one_step_late(graph, size, gamma):
     """Kolehmainen et al. 2025: delta = alpha delta + beta mean(theta - phi) - gamma (phi - mean(phi)); phi += delta."""
