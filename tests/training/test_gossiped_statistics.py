@@ -6,7 +6,7 @@ from functools import partial
 import numpy as np
 import pytest
 
-from mpitrain import Trainer, data, nn, virtual
+from mpitrain import Trainer, UsageError, data, nn, virtual
 from mpitrain.data import Stream
 from mpitrain.models import CLASSES, NUMBERS
 from mpitrain.training.store.saved_state import SavedState
@@ -41,6 +41,41 @@ def test_with_constant_weights_it_ends_at_the_weighted_moments_and_their_gradien
     dz = scale * (dy - pooled(dy) - normal * pooled(dy * normal))
     np.testing.assert_allclose(gradients, x.swapaxes(1, 2) @ dz, atol=1e-4)
     np.testing.assert_allclose(running, np.tile(z.mean(axis=(0, 1)), (size, 1)), atol=1e-4)
+
+
+class Twice(nn.Module):
+    def __init__(self, local):
+        self.fc, self.norm = nn.Linear(2, 2, bias=False), nn.BatchNorm(2, local=local)
+
+    def __call__(self, x):
+        return self.norm(self.fc(x)) * self.norm(self.fc(x * x + 3))
+
+
+@thorough
+def test_a_layer_that_is_called_twice_keeps_to_its_own_batch():
+    x, y = np.random.default_rng(0).standard_normal((2, 2, 6, 2), np.float32)
+
+    def program(world, local):
+        samples = Stream(lambda step: (x[world.rank], y[world.rank]), 3, held_out=(x[0], y[0]))
+        with Trainer(world, Twice(local), NUMBERS, samples, "sgd", "gossip", lr=0.1) as trainer:
+            return [trainer.step().loss for _ in range(3)]
+
+    np.testing.assert_allclose(*(virtual.run(partial(program, local=local), 2).results for local in (False, True)))
+
+
+@thorough
+def test_a_replica_that_would_normalise_single_numbers_is_refused():
+    def step(world, shape, strategy, batch):
+        points, labels = np.arange(48, dtype=np.float32).reshape(8, *shape), np.arange(8) % 2
+        model = nn.Sequential(norm=nn.BatchNorm(shape[-1]), flat=nn.Flatten(), fc=nn.Linear(6, 2))
+        samples = data.from_dataset(list(zip(points, labels, strict=True)))
+        with Trainer(world, model, CLASSES, samples, "sgd", strategy, lr=0.1, batch=batch) as trainer:
+            trainer.step()
+
+    with pytest.raises(UsageError, match=r"batch norm norm takes the statistics of a single .* at least 4;"):
+        virtual.run(partial(step, shape=(6,), strategy="local", batch=1), 2)
+    for shape, strategy, batch in ((6,), "local", 2), ((2, 3), "local", 1), ((6,), "gossip", 1), ((6,), "sync", 1):
+        virtual.run(partial(step, shape=shape, strategy=strategy, batch=batch), 2)
 
 
 def trainer_of(world, strategy="gossip", steps=6, **options):

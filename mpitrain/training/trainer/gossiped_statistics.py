@@ -5,9 +5,13 @@
 On unequal data, a replica's own statistics would take out just what tells its classes from the others. The heard sums
 are a few steps old, but of all ranks, and no layer waits for them. They travel beside the model, with the running
 statistics. Since they are sums of real batches, with their count, the variance is never negative.
+
+A layer that is called several times for one microbatch gets inputs of several kinds, such as real and generated images.
+Their statistics must not mix, so such a layer sends zeros, and keeps to its own batch.
 """
 
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
@@ -37,23 +41,30 @@ def summing_layers(model: Layer) -> list[BatchNorm]:
 
 
 class GossipedStatistics:
-    """The statistics of some `layers`, in a message that a `CorrectedGossip` mixes and saves."""
+    """The statistics of some `layers`, in a message that a `CorrectedGossip` mixes and saves.
 
-    def __init__(self, layers: list[BatchNorm], strategy: Any):
+    A layer has a `path`, `channels` and `running` statistics, like a `BatchNorm`. A step has so many `microbatches`.
+    """
+
+    def __init__(self, layers: Sequence[Any], strategy: Any, microbatches: int):
         self._layers, self._update, self._places, end = layers, strategy.update, dict[str, Places](), 0
         for layer in layers:
             edges = (end + np.cumsum([0, 1 + 2 * layer.channels, *np.multiply(layer.channels, [2, 1, 1])])).tolist()
             self._places[layer.path], end = Places(*map(slice, edges, edges[1:])), edges[-1]
         self._message = self._heard = strategy.carry_statistics(end)
+        self._microbatches = microbatches
+        self._calls = Counter[tuple[str, bool]]()  # in this step, by layer and direction
 
     def begin(self) -> None:
         """Set aside what has been heard, so that all passes of a step get the same."""
         self._heard = KEEP * self._message
+        self._calls.clear()
 
-    def add_heard(self, layer: Layer, is_backward: bool, sums: Array) -> Array:
+    def add_heard(self, layer: Any, is_backward: bool, sums: Array, recomputing: bool = False) -> Array:
         """Return a layer's `sums` plus those that have been heard, and keep the result for the next message."""
         places, xp = self._places[layer.path], namespace(sums)
         place, scale = (places.backward, self._update.scale) if is_backward else (places.forward, 1.0)
+        self._calls[layer.path, is_backward] += not recomputing
         total = sums + scale * self._heard[place]
         self._message[place] = xp.where(xp.isfinite(total), total / scale, self._message[place])  # fp16 overflows
         return total
@@ -65,6 +76,9 @@ class GossipedStatistics:
         pairs = [(one.running[name], getattr(self._places[one.path], name)) for one in self._layers for name in names]
         for running, place in pairs:
             self._message[place] = running
+        for (path, _), calls in self._calls.items():
+            if calls > self._microbatches:
+                self._message[self._places[path].forward.start : self._places[path].backward.stop] = 0
         yield
         for running, place in pairs:
             running[...] = self._message[place]

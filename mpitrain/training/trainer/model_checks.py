@@ -1,14 +1,20 @@
 """What a mesh cannot do with a model: refusals where a result would be wrong, and warnings where it is slow."""
 
 from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
 
-from mpitrain.engines.agreement import first_rank
+from mpitrain.engines.agreement import first_rank, first_text
 from mpitrain.errors import UsageError
-from mpitrain.nn.container import subclasses_in
+from mpitrain.nn.container import leaves, subclasses_in
+from mpitrain.nn.cost import watching
 from mpitrain.nn.declaration import declaration_of, overridden_passes, says_positionwise
 from mpitrain.nn.layer import Layer
+from mpitrain.nn.layers.batch_norm import BatchNorm
 from mpitrain.parallel.mesh import REPLICAS, SIDES, Mesh
+from mpitrain.parallel.strategies.strategy import Strategy
 from mpitrain.training.description.network import Network
+from mpitrain.training.description.options import Options
 
 
 def check_model_on_mesh(model: Layer, network: Network, mesh: Mesh) -> None:
@@ -26,6 +32,33 @@ def check_model_on_mesh(model: Layer, network: Network, mesh: Mesh) -> None:
                 f"sample: expected code that mixes no positions; if it is, give its class positionwise = True",
                 agreed=True,
             )
+
+
+@contextmanager
+def batch_norms_checked(model: Layer, strategy: Strategy, mesh: Mesh, options: Options) -> Iterator[None]:
+    """Raise `UsageError` if a replica's batch norm gets only one number a channel, which it would turn into 0.
+
+    The `with` block passes one sample through the `model`. Collective.
+    """
+    parts = mesh.sides["data"] * (options.microbatches or 1)
+    is_alone = strategy.of_own_samples and not strategy._between_replicas._mixes_statistics and mesh.sides["data"] > 1
+    if not (is_alone and 0 < (options.global_batch or 0) <= parts):
+        yield
+        return
+    paths = list[str]()
+
+    def note(path: str, x: Any, *_: Any) -> None:
+        if x.size == x.shape[-1]:
+            paths.append(path)
+
+    with watching({path: layer for path, layer in leaves(model) if isinstance(layer, BatchNorm)}, note):
+        yield
+    if path := first_text(mesh.world, next(iter(paths), "")):
+        raise UsageError(
+            f"the batch norm {path} takes the statistics of a single sample with this strategy, so its output is "
+            f"constant: expected a global batch of at least {2 * parts}; or use the strategy sync or gossip",
+            agreed=True,
+        )
 
 
 def slow_on_mesh(model: Layer, mesh: Mesh) -> Iterator[str]:

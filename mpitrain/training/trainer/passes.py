@@ -92,7 +92,7 @@ class Passes:
             from mpitrain.training.trainer import gossiped_statistics
 
             if layers := gossiped_statistics.summing_layers(replica.model):
-                self.statistics = gossiped_statistics.GossipedStatistics(layers, between)
+                self.statistics = gossiped_statistics.GossipedStatistics(layers, between, options.microbatches or 1)
 
     def _accumulator(self) -> GradientAccumulator:
         return GradientAccumulator(self.partition, self.strategy, self.options.microbatches or 1)
