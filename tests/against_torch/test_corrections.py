@@ -9,6 +9,8 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
+from torch.utils.checkpoint import checkpoint  # noqa: E402
+
 with patch.dict(os.environ, TORCHELASTIC_RUN_ID="tests"):  # so that MPI stays off in this process
     from mpitrain.torch import State
 
@@ -20,9 +22,10 @@ pytestmark = pytest.mark.torch
 
 RATES = [0.0, 0.02, *np.linspace(0.1, 0.001, 16).tolist()]
 SGD = partial(torch.optim.SGD, momentum=0.9)
+NEVER = 1e9  # a limit that clips nothing, but lets `gossip` track the gradients
 
 
-def looped(folder, name, kind, rates=RATES, scale=None, unused=False, topology=None):
+def looped(folder, name, kind, rates=RATES, scale=None, unused=False, topology=None, clip=None, closure=False):
     """Return the models of 3 ranks. `unused`: rank 0's loss does not depend on them."""
     a, b = map(torch.from_numpy, problem(3))
 
@@ -35,10 +38,20 @@ def looped(folder, name, kind, rates=RATES, scale=None, unused=False, topology=N
         for step, rate in zip(steps, [*rates, 0.0], strict=True):
             seen.append(model[0].detach().numpy().copy())
             optimiser.param_groups[0]["lr"] = rate
-            for _ in step:
-                loss = (a[world.rank] * (model[0] - b[world.rank]) ** 2).sum() / 2
-                step.backward(scaler.scale(model[1].square().sum() if unused and world.rank == 0 else loss))
-            scaler.step(optimiser)
+
+            def descend(step=step):
+                for _ in step:
+                    loss = (a[world.rank] * (model[0] - b[world.rank]) ** 2).sum() / 2
+                    step.backward(scaler.scale(model[1].square().sum() if unused and world.rank == 0 else loss))
+                if clip:
+                    scaler.unscale_(optimiser)
+                    torch.nn.utils.clip_grad_norm_(model.parameters(), clip)
+
+            if closure:
+                optimiser.step(descend)
+            else:
+                descend()
+                scaler.step(optimiser)
             scaler.update()
         return seen[-1]
 
@@ -48,7 +61,74 @@ def looped(folder, name, kind, rates=RATES, scale=None, unused=False, topology=N
 @pytest.mark.parametrize("name", [name for name in NAMES if name != "relaysum"])  # whose halves lie elsewhere
 def test_with_sgd(tmp_path, name):
     rates = RATES[name == "quasi_global" :]  # a step at the rate 0 does not show its velocity
-    np.testing.assert_allclose(looped(tmp_path, name, SGD, rates), trained(name, 3, optim.SGD, rates), atol=1e-12)
+    wanted = trained(name, 3, optim.SGD, rates, clip=NEVER)
+    np.testing.assert_allclose(looped(tmp_path, name, SGD, rates), wanted, atol=1e-12)
+
+
+@pytest.mark.parametrize(("closure", "scale"), [(False, 1024.0), (True, None)])
+@pytest.mark.parametrize("name", ["gossip", "tracking"])
+def test_the_loop_clips_the_corrected_gradient_also_in_a_closure(tmp_path, name, closure, scale):
+    found = looped(tmp_path, name, SGD, scale=scale, clip=0.5, closure=closure)
+    np.testing.assert_allclose(found, trained(name, 3, optim.SGD, RATES, clip=0.5), atol=1e-5)
+
+
+def test_a_parameter_that_is_frozen_on_the_way_keeps_its_mean(tmp_path):
+    a, b = map(torch.from_numpy, problem(3))
+
+    def program(world):
+        model = torch.nn.ParameterList(torch.zeros(2, 12, dtype=torch.float64).unbind())
+        optimiser = torch.optim.Adam(model.parameters(), lr=0.1)
+        state = State(tmp_path, world=world, progress="none", model=model, optimiser=optimiser)
+        for number, step in enumerate(state.steps(torch.zeros(18), global_batch=3, strategy="tracking")):
+            if number == 3:
+                frozen = model[0].requires_grad_(False).numpy().copy()
+            for _ in step:
+                step.backward((a[world.rank] * (model[0] + model[1] - b[world.rank]) ** 2).sum())
+            optimiser.step()
+        return frozen, model[0].numpy()
+
+    before, after = np.mean(virtual.run(program, 3).results, axis=0)
+    np.testing.assert_allclose(after, before, atol=1e-12)
+
+
+class Activated(torch.nn.BatchNorm1d):
+    def forward(self, x):
+        return super().forward(x).tanh()
+
+
+@pytest.mark.parametrize("calls", ["once", "recomputed", "twice"])
+def test_batch_norm_takes_a_fifth_of_its_own_batch_unless_it_is_called_twice(tmp_path, calls):
+    """With constant weights the gradient is that of all ranks' losses, with each rank's moments mixed so."""
+    x, y = torch.from_numpy(np.random.default_rng(0).standard_normal((2, 3, 5, 2, 4)))
+    x += torch.arange(3).view(3, 1, 1, 1)
+
+    def program(world):
+        norm, own = Activated(2, momentum=0.3, dtype=torch.float64), x[world.rank].clone()
+        optimiser = torch.optim.SGD(norm.parameters(), lr=0)
+        state = State(tmp_path, world=world, progress="none", model=norm, optimiser=optimiser)
+        for step in state.steps(torch.zeros(150), global_batch=3, strategy="gossip(graph=direct)"):
+            for _ in step:
+                given = own.clone().requires_grad_()
+                found = checkpoint(norm, given, use_reentrant=False) if calls == "recomputed" else norm(given)
+                if calls == "twice":
+                    norm(own + 9)
+                step.backward((found * y[world.rank]).sum())
+            optimiser.step()
+        assert "forward" not in vars(norm)
+        return given.grad, norm.running_mean
+
+    def pooled(values):
+        own = values.mean((1, 3), keepdim=True)
+        return own if calls == "twice" else 0.2 * own + 0.8 * own.mean(0)
+
+    gradients, running = map(torch.stack, zip(*virtual.run(program, 3).results, strict=True))
+    scale = (pooled(x * x) - pooled(x) ** 2 + 1e-5) ** -0.5
+    normal = (x - pooled(x)) * scale
+    dy = y * (1 - normal.tanh() ** 2)
+    wanted = scale * dy - pooled(scale * dy) - (x - pooled(x)) * pooled(scale**2 * dy * normal)
+    np.testing.assert_allclose(gradients, wanted, atol=1e-3)
+    if calls != "twice":
+        np.testing.assert_allclose(running[0], x.mean((0, 1, 3)), atol=1e-3)
 
 
 @pytest.mark.parametrize("name", ["gossip", "tracking"])
@@ -84,7 +164,7 @@ def test_gossip_limits_a_step_by_the_loss(tmp_path, scale):
 
 def test_a_topology_is_the_graph_of_the_strategy(tmp_path):
     edges = [(0, 1), (1, 2)]
-    wanted = trained("gossip", 3, optim.SGD, RATES, graph="chain")
+    wanted = trained("gossip", 3, optim.SGD, RATES, graph="chain", clip=NEVER)
     np.testing.assert_allclose(looped(tmp_path, "gossip", SGD, topology=edges), wanted, atol=1e-12)
     with pytest.raises(UsageError, match="topology='graph#"):
         looped(tmp_path, "gossip", SGD, topology="ring")

@@ -1,10 +1,15 @@
 """The gossips that correct their steps, around a user's optimiser.
 
 They need more than the optimiser's change: its kind and its rate, and some change the gradients before it.
-That happens when the optimiser is about to step, so after the program has unscaled and clipped them.
+
+    at the end of a pass            .grad += offset; so the program clips the corrected gradient, as a `Trainer` does
+    when an optimiser steps         that gradient is added to the sum that the ranks mix; `gossip` limits the step
+
+Nobody can know whether a program will clip, so `gossip` tracks the gradients with any optimiser.
 """
 
 from collections.abc import Callable, Collection
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any, cast
 
@@ -15,8 +20,9 @@ from mpitrain.optim import SGD
 from mpitrain.parallel import Strategy
 from mpitrain.parallel.strategies.corrected_gossip import CorrectedGossip
 from mpitrain.parallel.strategies.corrections import CorrectingGossip
-from mpitrain.torch.loop.exchange import FlatVectors, StrategyExchange, UsersUpdate
-from mpitrain.torch.loop.objects import parameters_of
+from mpitrain.torch.loop.batch_norm import GossipedNorms, norms_among
+from mpitrain.torch.loop.exchange import FlatVectors, StrategyExchange, Tensors, UsersUpdate
+from mpitrain.torch.loop.objects import Objects, parameters_of
 from mpitrain.world import World
 
 
@@ -52,59 +58,92 @@ class UsersStep(UsersUpdate):
 
 
 class CorrectedExchange(StrategyExchange):
-    """The exchange of a `CorrectingGossip` beside some `optimisers`. Collective to make."""
+    """The exchange of a `CorrectingGossip` beside a loop's `objects`, with so many `microbatches`. Collective."""
 
     def __init__(
-        self, world: World, making: Callable[..., Strategy], vectors: FlatVectors, optimisers: Collection[Any]
+        self, world: World, making: Callable[..., Strategy], vectors: FlatVectors, objects: Objects, microbatches: int
     ):
-        super().__init__(world, making, vectors, partial(UsersStep, optimisers))
+        super().__init__(world, making, vectors, partial(UsersStep, objects.optimisers.values()))
         self._gossip, self._users = cast(CorrectingGossip, self.strategy), cast(UsersStep, self.strategy.update)
         self._gossip.offsets_gradients = False
         self._names = {parameter: name for name, parameter in vectors.parameters.items()}
+        self._made: list[torch.Tensor] = []  # the parameters whose gradient is only the offset
+        self._norms: GossipedNorms | None = None
+        if isinstance(self._gossip, CorrectedGossip) and world.size > 1:
+            if self._gossip.offset is None:
+                self._gossip.track_gradients()
+            if norms := norms_among(objects.layers()):
+                self._norms = GossipedNorms(norms, self._gossip, microbatches)
+        self._offsets: Tensors = {}
         if self._gossip.offset is not None:
-            self._offsets, self._gradient_sums = (
-                vectors.views(self._gossip.offset),
-                vectors.views(self._gossip.gradient_sum),
-            )
+            self._offsets = vectors.views(self._gossip.offset)
+            self._gradient_sums = vectors.views(self._gossip.gradient_sum)
 
     def begin(self, step: int) -> None:
         super().begin(step)
+        self._corrected: set[str] = set()  # the gradients of the last pass, which are kept in the strategy's
         self._summed: set[str] = set()  # a gradient counts once in a step, however often its optimiser steps
+        self._waiting: Any = None  # the optimiser whose closure is about to make a pass
         self._users.has_stepped = False
         self._note_rate()
+        if self._norms is not None:
+            self._norms.statistics.begin()
+
+    def in_pass(self, loss_scale: float) -> AbstractContextManager[None]:
+        """Return the context of a pass whose losses are `loss_scale` times as large."""
+        return nullcontext() if self._norms is None else self._norms.in_pass(loss_scale)
+
+    def mix_models(self, loss_sum: float) -> None:
+        with nullcontext() if self._norms is None else self._norms.with_running():
+            super().mix_models(loss_sum)
 
     def _note_rate(self) -> None:
         self.rate = max((float(group.get("lr") or 0) for group in self._users.groups), default=1.0)
 
+    def drop_made_gradients(self) -> None:
+        """Set those `.grad` to None that no backward has made."""
+        while self._made:
+            self._made.pop().grad = None
+
     @torch.no_grad()
-    def correct(self, optimiser: Any, loss: float) -> list[torch.Tensor]:
-        """Prepare the gradients of a `loss` for an optimiser that is about to step. Return those that it has made."""
-        made: list[torch.Tensor] = []
+    def correct(self, loss: float, scale: float) -> None:
+        """Add the offsets to the gradients of a pass with this `loss`. They are `scale` times too large."""
+        self._corrected = set()
+        for name, offset in self._offsets.items():
+            parameter = self.parameters[name]
+            if parameter.grad is None:
+                if not (parameter.requires_grad and offset.any()):
+                    continue
+                parameter.grad = torch.zeros_like(parameter)  # other ranks use this parameter
+                self._made.append(parameter)
+            parameter.grad.add_(offset.to(parameter.grad), alpha=scale)
+            torch.div(parameter.grad.to(offset), scale, out=self._gradients[name])
+            self._corrected.add(name)
+        if self._waiting is not None:
+            self._take_gradients(self._waiting, loss, scale)
+            self._waiting = None
+
+    def before_step(self, optimiser: Any, loss: float, has_closure: bool) -> None:
+        """Prepare for the step of an optimiser: down the gradients of a `loss`, or those that its closure makes."""
         self._note_rate()
         if getattr(optimiser, "found_inf", False):  # a fused optimiser unscales, and skips the step, by itself
-            return made
+            return
         self._users.has_stepped = True
-        scale = getattr(optimiser, "grad_scale", None)
-        scale = 1.0 if scale is None else float(scale)
+        if has_closure:
+            self._waiting = optimiser
+        else:
+            scale = getattr(optimiser, "grad_scale", None)
+            self._take_gradients(optimiser, loss, 1.0 if scale is None else float(scale))
+
+    @torch.no_grad()
+    def _take_gradients(self, optimiser: Any, loss: float, scale: float) -> None:
+        """Limit an optimiser's step, and add the corrected gradients of its parameters to their sums."""
         if self._gossip._loss is not None:
             self._gossip._loss = loss
             self._limit_step(optimiser, scale)
-        if self._gossip.offset is None:
-            return made
-        for parameter in parameters_of(optimiser):
-            if (name := self._names.get(parameter)) is None:
-                continue
-            offset = self._offsets[name]
-            if parameter.grad is None:
-                if not offset.any():
-                    continue
-                parameter.grad = torch.zeros_like(parameter)  # other ranks use this parameter
-                made.append(parameter.grad)
-            parameter.grad.add_(offset.to(parameter.grad), alpha=scale)
-            if name not in self._summed:
-                self._summed.add(name)
-                self._gradient_sums[name].add_(parameter.grad.to(offset), alpha=1 / scale)
-        return made
+        for name in (self._corrected - self._summed).intersection(map(self._names.get, parameters_of(optimiser))):
+            self._summed.add(name)
+            self._gradient_sums[name].add_(self._gradients[name])
 
     def _limit_step(self, optimiser: Any, scale: float) -> None:
         """Shorten the gradients, which are `scale` times too large, as much as the strategy says."""

@@ -178,7 +178,7 @@ class TorchPasses:
         """Make the fastest exchange that serves for the parameters with these `names`. Collective."""
         world, vectors = self._world, self._vectors(names)
         if corrects_steps(self._making):
-            return CorrectedExchange(world, self._making, vectors, self._objects.optimisers.values())
+            return CorrectedExchange(world, self._making, vectors, self._objects, self._microbatches)
         if not self._is_plain or self._tree is not None or world.size == 1:
             return StrategyExchange(world, self._making, vectors)
         learning = list(vectors.parameters.values())
@@ -208,15 +208,24 @@ class TorchPasses:
         self.times = Exchanged(0.0, 0.0, 0.0, 0.0, 0.0)
         self.exchange.begin(step)
 
-    def note_optimiser_step(self, optimiser: Any, *_: Any) -> None:
+    def note_optimiser_step(self, optimiser: Any, has_closure: bool) -> None:
         """Take note that an optimiser is about to step. Raise `UsageError` if that is too early."""
         if self._open is not None:
             raise UsageError("optimiser.step(): found it before the end of `for batch in step`, expected it after that")
         self._stepped.append(optimiser)
         self.lr = self._objects.rate()
         if isinstance(self.exchange, CorrectedExchange):
-            loss_sum, count = self.own_sums[:2]
-            self._given.update(map(id, self.exchange.correct(optimiser, loss_sum / (count or 1))))
+            self.exchange.before_step(optimiser, self._own_loss, has_closure)
+
+    @property
+    def _own_loss(self) -> float:
+        """The mean loss of this rank's samples in the last pass."""
+        return self.own_sums[0] / (self.own_sums[1] or 1)
+
+    @property
+    def _loss_scale(self) -> float:
+        """By which a `GradScaler` has multiplied the losses of the latest pass."""
+        return self._scales[0] if self._scales else 1.0
 
     def microbatches(self, before_wait: Callable[[], None]) -> Generator[Any, None, None]:
         """Yield this rank's microbatches, and then set `.grad`. Call `before_wait` where ranks meet. Collective."""
@@ -224,13 +233,18 @@ class TorchPasses:
             self._refuse_unfinished()
         tree, device = self._tree, self._objects.device
         self._samples = len(self.batches.samples_of(self._step))
+        corrected = self.exchange if isinstance(self.exchange, CorrectedExchange) else None
+        if corrected is not None:
+            corrected.drop_made_gradients()
         self._open = own = OpenPass(0.0 if tree is None else self._samples, self._drop_used_gradients())
         moves = USES + len(self._parameters)
         is_virtual = self._world.engine == "virtual"
-        with randomness.put_back(device) if is_virtual else randomness.set_aside(device), ExitStack() as unsynchronised:
+        with randomness.put_back(device) if is_virtual else randomness.set_aside(device), ExitStack() as in_pass:
             for wrapper in self._wrappers:  # its mean over the ranks would come before the weighing by the counts
                 if not wrapper.static_graph:  # whose first backward must send
-                    unsynchronised.enter_context(wrapper.no_sync())
+                    in_pass.enter_context(wrapper.no_sync())
+            if corrected is not None:
+                in_pass.enter_context(corrected.in_pass(self._loss_scale))
             self._has_wrapper_summed = False
             before_wait()
             rows, width = dict[int, np.ndarray](), moves + self._changes.begin(self._together)
@@ -259,6 +273,8 @@ class TorchPasses:
                 self._check_counts([row[COUNT] for row in rows.values()])
             with np.errstate(over="ignore", invalid="ignore"):  # as in PyTorch; a `GradScaler` expects both
                 self._end_pass(own, rows, width)
+            if corrected is not None:
+                corrected.correct(self._own_loss, self._loss_scale)
         self._open = None
         self.done += 1
 
@@ -311,7 +327,7 @@ class TorchPasses:
                 parameter.grad = None
                 row[place] = 1
         _multiply(own.gradients, unit / own.unit)
-        row[LOSS_SUM] = loss.item() * count / (self._scales[0] if self._scales else 1)
+        row[LOSS_SUM] = loss.item() * count / self._loss_scale
         row[COUNT] = count
         row[MOMENTS:USES] = moments_of(float(divisor), float(factor), count)
 

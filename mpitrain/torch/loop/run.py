@@ -339,7 +339,7 @@ class TorchRun:
         life.see_to_snapshot(asked, bool(asked.to_end))
         return bool(asked.to_end)
 
-    def _note_optimiser_step(self, optimiser: Any, *_: Any) -> None:
+    def _note_optimiser_step(self, optimiser: Any, arguments: Any, keywords: Any) -> None:
         """Look at any optimiser of this process that is about to step. It may be another virtual rank's."""
         is_kept = self.objects.has_optimiser(optimiser)
         self._omissions.check(optimiser, self.step)
@@ -347,7 +347,7 @@ class TorchRun:
         if self.passes is not None:
             self.passes.has_stranger = self.passes.has_stranger or self._omissions.is_stranger(optimiser)
             if is_kept:
-                self.passes.note_optimiser_step(optimiser)
+                self.passes.note_optimiser_step(optimiser, any(map(callable, [*arguments, *keywords.values()])))
         self._has_updated |= is_kept
 
     def mean_model(self) -> AbstractContextManager[None]:

@@ -43,14 +43,14 @@ def best(size):
     return np.tile((a * b).sum(0) / a.sum(0), (size, 1))
 
 
-def trained(name, size, optimiser=PLAIN, rates=RATES, graph=None, overflows=(), dtype=np.float64):
+def trained(name, size, optimiser=PLAIN, rates=RATES, graph=None, overflows=(), dtype=np.float64, clip=np.inf):
     """Return all ranks' models. In the steps `overflows`, the gradient of rank 0 is not finite."""
     a, b = problem(size)
 
     def program(world):
         model = Sequential(fc=Linear(3, 3))
         partition = ModelPartition(model, Mesh(world), "1f1b", None, np.empty)
-        updating = partial(Update, partition=partition, optimiser=optimiser, scaled=bool(overflows))
+        updating = partial(Update, partition=partition, optimiser=optimiser, scaled=bool(overflows), clip=clip)
         own = strategy_named(name)(
             world, Layout.of(model), updating, dtype=dtype, **({"graph": graph} if graph else {})
         )
