@@ -1,5 +1,6 @@
 """Seeded combinations of options: see tests/support/combinations.py. `make soak` runs more."""
 
+import combinations
 import pytest
 from combinations import (
     PLAIN,
@@ -28,9 +29,22 @@ def test_a_combination_trains_and_stores_what_its_oracle_does(seed):
     assert not report_on(seed)
 
 
+@pytest.mark.parametrize(
+    "run",
+    [
+        {"strategy": "relaysum", "data": 3, "pipeline": 2, "ties": True},
+        {"strategy": "relaysum", "data": 3, "shard": 2},
+        {"strategy": "local(every=2)", "model": "buffers", "data": 2, "shard": 2, "resume": "other mesh"},
+    ],
+)
+def test_own_models_do_not_depend_on_the_mesh(monkeypatch, run):
+    monkeypatch.setattr(combinations, "on_other_mesh", lambda run: run | {"shard": 1, "pipeline": 2})
+    assert not fault_of(PLAIN | run)
+
+
 @pytest.mark.skipif(not FULL, reason="tests the generator of `make soak` for minutes; FULL=1 runs it")
-def test_2400_seeds_have_each_allowed_pair_of_options():
-    runs = [drawn(seed) for seed in range(2400)]
+def test_as_many_seeds_as_pairs_have_each_allowed_pair_of_options():
+    runs = [drawn(seed) for seed in range(len(all_pairs(first=1)))]
     covered = set().union(*map(pairs_in, runs))
     assert all(is_allowed(on_other_mesh(run)) for run in runs if run["resume"] == "other mesh")
     assert [pair for pair in all_pairs() if pair not in covered and completed(pair)] == []

@@ -40,7 +40,9 @@ from mpitrain.training.description import rules
 from mpitrain.training.trainer.assembly import _with_facts
 from mpitrain.training.trainer.keywords import IN_GROUPS, translated
 
-STRATEGIES = ("sync", "local(every=2)", "diloco(every=3)", "dpsgd", "sgp", "median", "trimmed_mean", "adpsgd", "server")
+WITH_ALLREDUCE = ("sync", "local(every=2)", "diloco(every=3)")
+GOSSIPS = ("gossip", "dpsgd", "sgp", "tracking", "d2", "quasi_global", "relaysum")
+STRATEGIES = (*WITH_ALLREDUCE, *GOSSIPS, "median", "trimmed_mean", "adpsgd", "server")
 OPTIONS = {
     "model": tuple(MODELS),
     "data": (1, 2, 3),
@@ -56,6 +58,8 @@ OPTIONS = {
     "sharded": (None, "optimiser", "gradients", "parameters", "shared"),
     "buckets": (False, True),
     "strategy": STRATEGIES,
+    "topology": (None, "chain", "exponential", "base(1)"),
+    "non_iid": (None, "dirichlet(1)"),
     "compress": (None, "bf16", "fp16", "topk(share=0.2)", "qsgd", "sign", "powersgd(rank=2)"),
     "algorithm": (None, "ring"),
     "optimiser": tuple(optim.OPTIMISERS),
@@ -115,7 +119,17 @@ def arguments(run):
 
 
 def keywords(run):
-    same = ("microbatches", "recompute", "clip", "average", "precision", "reproducible", "graphs")
+    same = (
+        "microbatches",
+        "recompute",
+        "clip",
+        "average",
+        "precision",
+        "reproducible",
+        "graphs",
+        "topology",
+        "non_iid",
+    )
     return {name: run[name] for name in same} | {
         "mesh": ",".join(f"{side}={run[side]}" for side in SIDES),
         "pipeline": run["schedule"],
@@ -147,6 +161,18 @@ class Pruning(Callback):
             weight[..., ::3] = 0
 
 
+def suits_graph(run):
+    """Return whether a run's strategy takes its topology, by the table in docs/guides/topologies.md."""
+    name, topology, compress = run["strategy"].partition("(")[0], run["topology"], run["compress"]
+    if topology is None:
+        return True
+    if name == "diloco":
+        return not run["algorithm"] and (compress or "topk").startswith("topk")
+    if name in ("d2", "relaysum", "adpsgd"):
+        return topology == "chain"
+    return name in GOSSIPS and not (compress and topology == "base(1)")
+
+
 def is_allowed(run):
     """Return whether the mesh suits the model, and the run breaks no rule."""
     kind = MODELS[run["model"]]
@@ -156,7 +182,11 @@ def is_allowed(run):
         return False
     if run["sharded"] == "shared" and ranks_of(run) > 8:  # a node of the network `cluster`
         return False
-    if run["algorithm"] and run["strategy"] not in STRATEGIES[:3]:  # the others have no such argument
+    if run["algorithm"] and run["strategy"] not in WITH_ALLREDUCE:  # the others have no such argument
+        return False
+    if not suits_graph(run) or (run["strategy"] == "quasi_global" and run["optimiser"] != "sgd"):
+        return False
+    if run["non_iid"] and kind.data != "images":  # only these have a class for each sample
         return False
     if run["writes"] and not takes_writes(run):
         return False
@@ -184,9 +214,10 @@ def completed(pair):
     """Return a plain run that has this pair of options, with what these need; None if the pair is not allowed."""
     needs = {}, {"pipeline": 2}, {"pipeline": 2, "microbatches": 2}, {"pipeline": 3, "microbatches": 3}
     needs += ({"pipeline": 2, "reproducible": True},)
-    others = product(
-        needs if "schedule" in dict(pair) else [{}, {"shard": 2}], ("convolutions", "experts"), ("fp64", "fp32")
-    )
+    needs = needs if "schedule" in dict(pair) else ({}, {"shard": 2})
+    if dict(pair).get("topology"):
+        needs = [need | {"strategy": "gossip", "data": 3} for need in needs] + [{"strategy": "gossip"}]
+    others = product(needs, ("convolutions", "experts"), ("fp64", "fp32"))
     runs = (PLAIN | need | {"model": model, "precision": precision} | dict(pair) for need, model, precision in others)
     return next(filter(is_allowed, runs), None)
 
