@@ -1,4 +1,5 @@
-# The gate for every change, and all of `make test-all FULL=1` once a week, in parts of about equal time.
+# The gate for every change. Once a week: all of `make test-all FULL=1`, in parts of about equal time, and the main
+# tests with the newest Python.
 name: tests
 
 on:
@@ -20,7 +21,7 @@ concurrency:
   group: ${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
-# Both jobs run as root on Debian 12, where make installs the programs that tests need. The tests make namespaces of
+# All jobs run as root on Debian 12, where make installs the programs that tests need. The tests make namespaces of
 # processes and networks, which takes privileges, and look for processes that were left, which takes an init.
 jobs:
   gate:
@@ -57,3 +58,19 @@ jobs:
         with:
           init-shell: none
       - run: make test-all FULL=1 PART=${{ matrix.part }}/${{ strategy.job-total }}
+
+  # The pins of tests/constraints.txt are those of Python 3.11, so this takes the newest packages.
+  newest-python:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    container:
+      image: python:3.14-bookworm
+      options: --init --privileged --shm-size=4g
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: git config --global --add safe.directory '*'
+      - run: make test CONSTRAINTS=
+      - run: make test-jobs CONSTRAINTS= ONLY=gate
