@@ -6,9 +6,10 @@ import re
 from collections.abc import Iterator
 
 from cyclopts import App
-from cyclopts.help import HelpEntry, HelpPanel
+from cyclopts.help import HelpEntry
 from rich.console import Console
 
+from mpitrain.cli.help import page_of
 from mpitrain.cli.parser import COMMANDS, parser
 from mpitrain.training.store.metric_fields import FIELDS, KINDS
 
@@ -50,24 +51,16 @@ def _sections(command: App, words: list[str]) -> Iterator[str]:
     what, colon, example = " ".join(summary.split()).partition(": mpitrain ")
     yield f"{_markdown(what)}: `mpitrain {example}`" if colon else _markdown(what)
     yield from map(_markdown, rest.split("\n\n"))
-    for panel in _panels(command, words):
+    page = page_of(words)
+    for panel in page.panels:
         if panel.format == "parameter" and panel.entries:
             title = "option" if panel.title == "Parameters" else _markdown(str(panel.title))
             yield _table((title, "meaning", "default"), [_row(entry) for entry in panel.entries])
+    if page.shared:
+        yield _markdown(page.shared)
     for name in command:
         if not name.startswith("-"):
             yield from _sections(command[name], [*words, name])
-
-
-def _panels(command: App, words: list[str]) -> list[HelpPanel]:
-    """Return the groups of options that --help shows for a command, in its order."""
-    panels: list[HelpPanel] = []
-    usual, command.help_formatter = command.help_formatter, lambda console, options, panel: panels.append(panel)
-    try:
-        parser().help_print(words, console=Console(file=io.StringIO()))
-    finally:
-        command.help_formatter = usual
-    return panels
 
 
 def _row(entry: HelpEntry) -> tuple[str, str, str]:

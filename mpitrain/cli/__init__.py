@@ -12,17 +12,17 @@ from typing import TYPE_CHECKING, NoReturn
 
 from mpitrain.base.messages.escaping import escaped_output
 from mpitrain.base.process.garbage_collection import collector_paused
-from mpitrain.cli.parser import COMMANDS, parser
+from mpitrain.cli.parser import NAMES, RANK_OPTION, command_of, parser, say
 from mpitrain.errors import CollectiveMismatch, Deadlock, Diverged, RankFailed, ScheduleError, UsageError, WrongBits
 from mpitrain.launch.arguments import as_typed
 from mpitrain.launch.environment import HEAD_START, environment_rank, forget_launcher, is_started_by_script
 
 if TYPE_CHECKING:  # the parser is loaded late: under a launcher, most ranks get it from rank 0
-    from cyclopts import App
+    from cyclopts import App, CycloptsError
 
 FOR_ONE_RANK = (
     "runs", "report", "models", "mesh", "checkpoint", "prove", "draw", "gallery", "price", "export-schedule",
-    "synthesise", "scale", "teach", "autopsy",
+    "synthesise", "scale", "teach", "autopsy", "algorithms",
 )  # fmt: skip
 """The commands that have no use for several ranks."""
 
@@ -36,15 +36,16 @@ def main(arguments: list[str] | None = None) -> NoReturn:
     of_process = arguments is None
     if arguments is None:
         arguments = sys.argv[1:] if launched is None else [*map(as_typed, sys.argv[1:])]
-    if of_process and launched is not None and launched.size != 1 and _is_alone(_command_of(arguments), launched.rank):
+    say.cache_clear()
+    arguments = _with_command(arguments, 1 if launched is None else launched.size)
+    if of_process and launched is not None and launched.size != 1 and _is_alone(command_of(arguments), launched.rank):
         forget_launcher(os.environ)
         launched = None
     with ExitStack() as stack:
-        if "SLURM_JOB_ID" in os.environ and _command_of(arguments) in ("train", "sweep", "run"):
+        if "SLURM_JOB_ID" in os.environ and command_of(arguments) in ("train", "sweep", "run"):
             stack.enter_context(_as_in_first_start(arguments))
         if of_process:
             stack.enter_context(_shortcut(arguments))
-        arguments = _with_delimiter(arguments)
         if arguments[:1] != ["exec"] and launched is not None and launched.rank != 0:
             sys.stdout = open(os.devnull, "w")  # noqa: SIM115 - as long as the process
         if arguments[:1] not in (["exec"], ["run"]):  # programs print and log what they like
@@ -56,26 +57,45 @@ def main(arguments: list[str] | None = None) -> NoReturn:
             from cyclopts import CycloptsError
 
         stack.enter_context(_exit_on_errors())
-        app, arguments = _load_command(arguments, of_process)
-        try:
-            code = app(arguments, exit_on_error=False, print_error=False, result_action="return_value")
-        except CycloptsError as error:
-            from mpitrain.cli.mistakes import describe_mistake
-
-            raise UsageError(describe_mistake(error, arguments)) from None
+        while True:
+            app, words = _load_command(_with_delimiter(arguments), of_process)
+            try:
+                code = app(words, exit_on_error=False, print_error=False, result_action="return_value")
+                break
+            except CycloptsError as error:
+                arguments = _corrected(error, arguments)
         sys.stdout.flush()
     sys.exit(code if isinstance(code, int) else 0)
 
 
 def _with_delimiter(arguments: list[str]) -> list[str]:
     """Return the arguments with `--` before the program that a command starts, if it starts one."""
-    if arguments[:1] == ["exec"]:
-        from mpitrain.cli.exec import with_delimiter
-    elif arguments[:1] in (["run"], ["submit"]):
-        from mpitrain.cli.run import with_delimiter
-    else:
+    if arguments[:1] not in (["exec"], ["run"], ["submit"]):
         return arguments
+    from mpitrain.cli.delimiter import with_delimiter
+
     return with_delimiter(arguments)
+
+
+def _with_command(arguments: list[str], launched: int | None) -> list[str]:
+    """Return the arguments with the command that they mean, if they begin with none or have a number of ranks."""
+    first = "".join(arguments[arguments[:1] == ["train"] :][:1])
+    if (first[:2] in ("", "--") or first in NAMES) and not any(map(RANK_OPTION.fullmatch, arguments)):
+        return arguments
+    from mpitrain.cli.guesses import with_command
+
+    with _exit_on_errors():
+        return with_command(arguments, launched)
+
+
+def _corrected(error: "CycloptsError", arguments: list[str]) -> list[str]:
+    """Return the arguments without the mistake that the parser has found. Raise `UsageError` if it is not certain."""
+    from mpitrain.cli.guesses import corrected
+    from mpitrain.cli.mistakes import describe_mistake
+
+    if (meant := corrected(error, arguments)) is None:
+        raise UsageError(describe_mistake(error, arguments)) from None
+    return meant
 
 
 def _as_in_first_start(arguments: list[str]) -> AbstractContextManager[None]:
@@ -111,34 +131,27 @@ def _shortcut(arguments: list[str]) -> AbstractContextManager[None]:
     if (launched := environment_rank(os.environ)) is not None:
         from mpitrain.cli.early_start import early_start
 
-        return early_start(launched, _command_of(arguments), arguments)
+        return early_start(launched, command_of(arguments), arguments)
     return nullcontext()
 
 
-def _command_of(arguments: list[str]) -> str:
-    return arguments[0] if arguments and not arguments[0].startswith("-") else "train"
-
-
 def _load_command(arguments: list[str], of_process: bool) -> tuple["App", list[str]]:
-    """Return the parser with the command that is asked for; and the `arguments`, after `train` if they ask its help."""
-    if arguments in (["--help"], ["-h"]):
-        return parser(is_overview=True), arguments
-    app = parser()
-    names = [name for group in COMMANDS.values() for name in group]
-    command = _command_of(arguments)
-    if of_process and command in names:
+    """Return the parser with the command that is asked for; and the `arguments`, or those of `help` for a --help."""
+    ours = list(takewhile("--".__ne__, arguments))
+    others = [word for word in ours if word not in ("--help", "-h")]
+    if others != ours and others[:1] != ["--install-completion"]:
+        words = takewhile(lambda word: not word.startswith("-"), others)
+        arguments = ["help", *(["train"] if others and others[0].startswith("-") else words)]
+    app, command = parser(), command_of(arguments)
+    if of_process and command in NAMES:
         with collector_paused():  # modules are no garbage: it need not look at them, now or later
             _ = app[command]
             gc.freeze()
-    if arguments[:1] == [command] and command in names:
-        return app, arguments
-    if app.default_command is None:
+    if app.default_command is None and (arguments[:1] != [command] or command not in NAMES):
         from mpitrain.cli.train import train
 
         app.default(train)
-    others = [word for word in arguments if word not in ("--help", "-h")]
-    is_about_train = others != arguments and others[:1] != ["--install-completion"] and _command_of(others) == "train"
-    return app, ["train", *arguments] if is_about_train and "train" not in others[:1] else arguments
+    return app, arguments
 
 
 @contextmanager

@@ -1,6 +1,8 @@
 """Arguments that several commands take: algorithms, numbers of ranks, sizes, and a file for a picture."""
 
-from collections.abc import Iterable, Mapping
+import os
+from collections.abc import Iterable, Mapping, Sequence
+from difflib import get_close_matches
 from importlib.util import find_spec
 from math import prod
 from pathlib import Path
@@ -9,10 +11,11 @@ from typing import Annotated
 from cyclopts import Parameter
 
 from mpitrain.base.messages.sizes import parse_size
+from mpitrain.cli.parser import say
 from mpitrain.collectives import ring
 from mpitrain.collectives.algorithm import Algorithm, Opaque, sides_of
 from mpitrain.collectives.catalogue import CATALOGUE, collectives_of, find, full_name, listed, own_file
-from mpitrain.collectives.graphs import graph_of
+from mpitrain.collectives.graphs import graph_of, is_graph_file
 from mpitrain.collectives.step_table import table_of
 from mpitrain.errors import UsageError
 from mpitrain.training.command.flags import Whole
@@ -26,12 +29,16 @@ Bandwidth = Annotated[str | None, Parameter(help=BANDWIDTH_HELP)]
 SEVERAL = Parameter(consume_multiple=(1, None), negative="", show_default=" ".join)
 Sizes = Annotated[tuple[str, ...], SEVERAL]
 
+NO_COLLECTIVES = ("pipeline", "sequence", "space", "shard")
+
+ONE_PARTNER = "one_peer_exponential"
+"""The graph of `--strategy gossip`: beside other algorithms and in a picture, the word gossip stands for it."""
+
 
 def algorithms(collective: str, names: str | None) -> Mapping[str, Algorithm | Opaque]:
     """Those of a collective that are named; `all`, and no name: all of the catalogue."""
     if collective not in CATALOGUE:
-        meant = f"; did you mean --algorithm {collective}?" if collectives_of(collective) else ""
-        raise UsageError(f"no collective {collective!r}: expected one of {', '.join(CATALOGUE)}{meant}")
+        raise UsageError(f"no collective {collective!r}: expected one of {', '.join(CATALOGUE)}")
     found: dict[str, Algorithm | Opaque] = {}
     for name in listed(names or "all"):
         found |= CATALOGUE[collective] if name == "all" else {full_name(name): find_typed(collective, name)}
@@ -49,12 +56,101 @@ def find_typed(collective: str, name: str) -> Algorithm | Opaque:
     return find(collective, name)
 
 
-def gossip_on(topology: str, collective: str | None, algorithm: str | None) -> tuple[str, str]:
-    """Return the collective and the algorithm that --topology stands for. Raise `UsageError` if others are given."""
-    if collective not in (None, "gossip") or algorithm is not None:
-        other = collective if algorithm is None else f"--algorithm {algorithm}"
+def _respelled(word: str) -> str:
+    """Return a collective or an algorithm in our spelling: `all-reduce`, `Ring`. Any other word is unchanged."""
+    lower = word.lower().replace("-", "_")
+    spellings = (lower, lower.replace("_", ""), lower.removesuffix("_allreduce"), lower.replace("broadcast", "bcast"))
+    names = (one for one in spellings if one.isidentifier() and (one in CATALOGUE or collectives_of(one)))
+    if os.path.exists(word) or (name := next(names, word)) == word:
+        return word
+    say(f"{word} means {name}")
+    return name
+
+
+def spelled_words(typed: Iterable[str | None], algorithm: str | None) -> tuple[list[str], list[str]]:
+    """Return the names among the arguments without an option, with their collective first; and those of --algorithm."""
+    words = [_respelled(name) for word in typed if word for name in listed(word)]
+    named = [*map(_respelled, listed(algorithm))] if algorithm else []
+    if not words and any(name in CATALOGUE for name in named):
+        say(f"--algorithm {algorithm} means {' '.join(named)}, without --algorithm")
+        words, named = named, []
+    if words and words[0] not in CATALOGUE:
+        words.sort(key=lambda word: word == "gossip" or word not in CATALOGUE)
+    return words, named
+
+
+def split_words(words: list[str], named: list[str], topology: str | None) -> tuple[str | None, list[str]]:
+    """Return the collective, and the names of the algorithms. The collective is None if each name says its own.
+
+    `words` are the arguments without an option, and `named` those of --algorithm.
+    """
+    first, *rest = words or ["gossip" if topology else "allreduce"]
+    is_beside_others = first == "gossip" and any(of and "gossip" not in of for of in map(collectives_of, rest))
+    if first not in (*CATALOGUE, *NO_COLLECTIVES) or is_beside_others:
+        collective, names = None, [*words, *named]
+    else:
+        collective, names = first, [*rest, *named]
+    if topology and collective == "gossip":
+        return collective, [*names, *listed(topology)]
+    if topology and "gossip" not in words:
+        raise UsageError(f"--topology {topology}: only a gossip has one; add the word gossip, as in draw ring gossip")
+    return collective, names
+
+
+def by_collective(
+    names: Sequence[str], topology: str | None, everywhere: bool = False, says: bool = True
+) -> list[tuple[str, str]]:
+    """Return the collective and the algorithm that each name means by itself, such as `tree.bcast` or `gossip`.
+
+    A name of several collectives means the allreduce if there is one, and a note `says` so; or all, if `everywhere`.
+    """
+    pairs, assumed = [], []
+    for name in names:
+        stem, _, last = name.rpartition(".")
+        if name == "gossip":
+            pairs.append(("gossip", topology or ONE_PARTNER))
+        elif last in CATALOGUE:
+            pairs.append((last, stem or "all"))
+        else:
+            found = ["gossip"] if is_graph_file(name) else collectives_of(name)
+            says = says and bool(found)  # else the error is the only line
+            if "allreduce" in found and len(found) > 1 and not everywhere:
+                found, assumed = ["allreduce"], [*assumed, name]
+            pairs += [(collective, name) for collective in found or ["allreduce"]]
+    if assumed and says:
+        say(f"{' '.join(assumed)} means allreduce {' '.join(assumed)}; for another collective, name that first")
+    return pairs
+
+
+def asked_for(
+    typed: Iterable[str | None], algorithm: str | None, topology: str | None = None, everywhere: bool = False
+) -> dict[str | None, str | None]:
+    """Return the collectives that a command's arguments name, each with its algorithms as --algorithm takes them.
+
+    None stands for what they leave open. For `everywhere`, see `by_collective`.
+    """
+    words, named = spelled_words(typed, algorithm)
+    is_mistyped = len(words) == 1 and words[0].isidentifier() and get_close_matches(words[0], CATALOGUE, 1, 0.8)
+    if topology is not None and (named or (is_mistyped and words != ["gossip"])):
+        other = f"--algorithm {algorithm}" if named else words[0]
         raise UsageError(f"--topology {topology}: it is the graph of a gossip, expected none with {other}")
-    return "gossip", topology
+    if topology is None and (not words or is_mistyped):
+        return {words[0] if words else None: ",".join(named) or None}
+    collective, names = split_words(words, named, topology)
+    if topology is None and not named and all(word in CATALOGUE for word in words):
+        return dict.fromkeys(words)
+    if collective is not None:
+        return {collective: ",".join(names) or None}
+    pairs = by_collective(names, topology, everywhere)
+    return {of: ",".join(name for other, name in pairs if other == of) for of, _ in pairs}
+
+
+def one_collective(typed: Iterable[str | None], algorithm: str | None) -> tuple[str, str | None]:
+    """Return the only collective that `asked_for` finds, by default allreduce, and its algorithms."""
+    (collective, names), *others = (asked := asked_for(typed, algorithm)).items()
+    if others:
+        raise UsageError(f"expected algorithms of one collective, found {', '.join(map(str, asked))}; name one first")
+    return collective or "allreduce", names
 
 
 def own_size(algorithm: Algorithm | Opaque) -> int | None:

@@ -12,7 +12,7 @@ from cyclopts import App, Parameter
 from mpitrain.base.files import write_json
 from mpitrain.base.files.output_checks import check_outputs
 from mpitrain.cli import bench_predict
-from mpitrain.cli.arguments import Sizes, check_picture, find_typed, sizes_of
+from mpitrain.cli.arguments import Sizes, check_picture, find_typed, one_collective, sizes_of
 from mpitrain.cli.bench_memory import memory
 from mpitrain.cli.bench_step import step
 from mpitrain.cli.explain import explained
@@ -237,7 +237,9 @@ def summary(records: Sequence[Record], every_size: bool = False) -> str:
 
 
 def bench_collective(
-    collective: str = "allreduce", *, options: Annotated[Options, Parameter(name="*")] = DEFAULTS
+    collective: str = "allreduce",
+    *others: Annotated[str, Parameter(group="Parameters")],
+    options: Annotated[Options, Parameter(name="*")] = DEFAULTS,
 ) -> None:
     """Measure a collective on all ranks, in turns with the MPI library's own.
 
@@ -252,7 +254,13 @@ def bench_collective(
     ----------
     collective
         allreduce, reduce_scatter, allgather, bcast, reduce, gather, scatter, alltoall, scan, exscan or barrier.
+    others
+        Algorithms, as in `bench ring tree`. You may omit the collective before them.
     """
+    collective, names = one_collective(
+        [collective, *others], None if options.algorithm == "auto" else options.algorithm
+    )
+    options = replace(options, algorithm=names or "auto")
     options.check(collective)
     from mpitrain.engines.init import init
 

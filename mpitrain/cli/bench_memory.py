@@ -126,7 +126,7 @@ def memory(
 ) -> None:
     """Count what a step of training keeps in memory, and the most that it takes.
 
-    Takes the options of train. Prints a table for rank 0.
+    It prints a table for rank 0.
 
     Parameters
     ----------

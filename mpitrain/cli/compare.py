@@ -19,6 +19,7 @@ from mpitrain.base.files import private_name
 from mpitrain.base.files.output_checks import check_nothing_lost, check_outputs, check_second_file
 from mpitrain.cli.arguments import check_picture
 from mpitrain.cli.inputs import training_files
+from mpitrain.cli.parser import say
 from mpitrain.cli.train import check_trace, network_of, on_ranks
 from mpitrain.collectives.catalogue import collectives_of, full_name, listed, own_file
 from mpitrain.engines.agreement import agreed, texts
@@ -34,7 +35,15 @@ from mpitrain.tools.sweeps.sources import Sources
 from mpitrain.tools.sweeps.trials import Groups, Result, Trial, TrialSignals
 from mpitrain.training.command.config import Config, as_typed, located
 from mpitrain.training.command.flags import Whole
-from mpitrain.training.description.misplaced import check_placed, is_comparable, options_taking, remedy_for
+from mpitrain.training.description.misplaced import (
+    check_placed,
+    is_comparable,
+    may_take,
+    meaning,
+    options_for,
+    options_taking,
+    remedy_for,
+)
 from mpitrain.training.loop.display import terminal
 from mpitrain.training.loop.signals import EndedOutsideSteps
 from mpitrain.training.loop.time_shares import SHARED_CORES
@@ -58,7 +67,7 @@ def compare(
     config: Annotated[Path | None, Parameter(negative="", group=COMPARISON)] = None,
     options: Annotated[Config, Parameter(name="*")] = DEFAULTS,
 ) -> int:
-    """Train by several strategies or allreduces in turn, and show what each reaches: accuracy, time and bytes.
+    """Train with several strategies or allreduces in turn, and compare their accuracy, time and bytes.
 
     mpitrain compare ring tree gossip --virtual 16 --latency 5ms --seeds 3 --plot figure.svg
 
@@ -67,18 +76,23 @@ def compare(
     Parameters
     ----------
     names
-        As --strategy takes them. Add a compressor with +: sync+powersgd(rank=2). An allreduce, as --algorithm takes
-        it, means sync by that algorithm. Default: sync local diloco dpsgd sgp adpsgd.
+        Strategies or allreduce algorithms; `mpitrain algorithms` lists them. An allreduce, such as ring, means the
+        strategy sync with that algorithm. Add a compressor with +, as in sync+topk. Default: sync local diloco dpsgd
+        sgp adpsgd.
     strategies
-        The same with commas between them.
+        The same names, with commas between them.
     seeds
         Train each with this many seeds, from --seed on, and show the mean and the standard deviation.
     plot
-        Draw the score against steps, time and bytes to this file: .svg, .pdf or .png. A CSV file with the same name
-        gets its numbers.
+        Draw the score against steps, time and bytes to this file: .svg, .pdf or .png. Its numbers go to a CSV
+        file with the same name.
     config
         TOML file with any options of train, without the dashes. Options on the command line take precedence.
     """
+    for name in ("algorithm", "strategy"):
+        if not may_take(name, text := getattr(options, name)) and all(map(is_comparable, listed(text))):
+            say(meaning(as_typed(options, name), f"--strategies {text}"))
+            names, options = (*names, text), replace(options, **{name: getattr(DEFAULTS, name)})
     check_placed({"algorithm": options.algorithm, "strategy": options.strategy}, "compare")
     if not 1 <= seeds <= MOST_SEEDS:
         raise UsageError(f"--seeds {seeds}: expected 1 to {MOST_SEEDS}; it is their number, and --seed is the first")
@@ -117,6 +131,7 @@ def configured(options: Config, text: str) -> Config:
     topology = options.topology if takes_topology(name) else None
     options = replace(options, compress=compress, topology=topology, name=None, progress="none")
     try:
+        check_placed({"strategy": name}, "compare")  # `completed` would move the word
         return replace(options, strategy=name).completed()
     except UsageError:
         if ".py" not in name and not is_comparable(name):
@@ -135,6 +150,12 @@ def _name_and_compressor(text: str) -> tuple[str, str | None]:
     name, *compress = re.split(r"\+(?![^(]*\))", text, maxsplit=1)  # a + between brackets belongs to a parameter
     if compress == [""]:
         raise UsageError(f"--strategies {text}: expected a compressor behind the +, such as sync+topk")
+    if not (may_take("strategy", name) or may_take("algorithm", name)):
+        meant = options_for(name, ("strategy", "algorithm", "compress"))
+        if meant and not (compress and meant.keys() == {"compress"}):
+            name = meant.get("strategy") or meant.get("algorithm") or "sync"
+            compress = compress or [meant[one] for one in meant if one == "compress"]
+            say(meaning(text, "+".join([name, *compress])))
     return full_name(name), next(iter(compress), None)
 
 

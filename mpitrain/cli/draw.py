@@ -9,28 +9,28 @@ from cyclopts import Parameter
 from mpitrain.base.files import write_asked
 from mpitrain.base.files.output_checks import check_outputs
 from mpitrain.cli.arguments import (
+    NO_COLLECTIVES,
+    ONE_PARTNER,
     Bandwidth,
     Latency,
     Ranks,
     algorithms,
+    by_collective,
     check_picture,
     check_ranks,
     ranks_for,
     ring_of_sequence,
+    spelled_words,
+    split_words,
 )
 from mpitrain.cli.inputs import algorithm_files
 from mpitrain.collectives.algorithm import Algorithm, Opaque
-from mpitrain.collectives.catalogue import CATALOGUE, collectives_of, is_graph_file, listed
+from mpitrain.collectives.catalogue import listed
 from mpitrain.collectives.schedule import Schedule
 from mpitrain.collectives.step_table import root_for
 from mpitrain.errors import ScheduleError, UsageError
 from mpitrain.interconnect.read import network_name
 from mpitrain.training.command.flags import Whole
-
-NO_COLLECTIVES = ("pipeline", "sequence", "space", "shard")
-
-ONE_PARTNER = "one_peer_exponential"
-"""The graph of `--strategy gossip`: a picture shows it for the word gossip."""
 
 
 def draw(
@@ -97,8 +97,7 @@ def draw(
     network = network_name(network, latency, bandwidth)
     if given and (html is None or collective == "pipeline"):
         raise UsageError(f"draw --{given}: expected --html too, and no pipeline: it sets the times that a page shows")
-    words = [name for word in (collective, *others) if word for name in listed(word)]
-    collective, names = split_words(words, listed(algorithm) if algorithm else [], topology)
+    collective, names = split_words(*spelled_words([collective, *others], algorithm), topology)
     graphs = listed(topology or "")
     check_outputs({"--html": html, "--output": output}, [network, *algorithm_files(",".join(names)), *names, *graphs])
     if output is not None:
@@ -118,7 +117,8 @@ def draw(
     if collective == "sequence":
         found = ring_of_sequence(algorithm)
     elif collective is None:
-        found = [one for name in names for one in algorithms_called(name, topology)]
+        pairs = by_collective(names, topology, says=output is None and html is None)
+        found = [one for of, name in pairs for one in algorithms(of, name).values()]
     else:
         default = ONE_PARTNER if collective == "gossip" and output else None
         found = list(algorithms(collective, algorithm or default).values())
@@ -150,39 +150,6 @@ def draw(
         print(f"left out: {refusal}", flush=True)
     if faults:
         raise faults[0]
-
-
-def split_words(words: list[str], named: list[str], topology: str | None) -> tuple[str | None, list[str]]:
-    """Return the collective, and the names of the algorithms. The collective is None if each name says its own.
-
-    `words` are the arguments without an option, and `named` those of --algorithm.
-    """
-    first, *rest = words or ["gossip" if topology else "allreduce"]
-    is_beside_others = first == "gossip" and any(of and "gossip" not in of for of in map(collectives_of, rest))
-    if first not in (*CATALOGUE, *NO_COLLECTIVES) or is_beside_others:
-        collective, names = None, [*words, *named]
-    else:
-        collective, names = first, [*rest, *named]
-    if topology and collective == "gossip":
-        return collective, [*names, *listed(topology)]
-    if topology and "gossip" not in words:
-        raise UsageError(f"--topology {topology}: only a gossip has one; add the word gossip: draw ring gossip")
-    return collective, names
-
-
-def algorithms_called(name: str, topology: str | None) -> list[Algorithm | Opaque]:
-    """Return what a word means by itself: `tree.bcast`; else an allreduce if there is one; else all of that name."""
-    if name == "gossip":
-        return list(algorithms("gossip", topology or ONE_PARTNER).values())
-    stem, _, collective = name.rpartition(".")
-    if stem and collective in CATALOGUE:
-        return list(algorithms(collective, stem).values())
-    if name in CATALOGUE:
-        raise UsageError(f"draw ... {name}: expected the collective first, or after an algorithm, as in ring.{name}")
-    collectives = ["gossip"] if is_graph_file(name) else collectives_of(name)
-    if "allreduce" in collectives or not collectives:
-        collectives = ["allreduce"]
-    return [one for collective in collectives for one in algorithms(collective, name).values()]
 
 
 def as_text(schedules: Sequence[Schedule]) -> list[ScheduleError]:

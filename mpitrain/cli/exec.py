@@ -30,17 +30,6 @@ from mpitrain.training.command.config import Config
 from mpitrain.training.description.run import Ranks
 from mpitrain.training.loop.signals import PROCESS, TRY_AGAIN, TimeLimit, code_of_time_limit, take_warnings
 
-FLAGS = ("--label", "--report", "--timed", "--torch", "--help", "-h")
-"""Options without a value."""
-
-
-def with_delimiter(arguments: list[str]) -> list[str]:
-    """What follows the script is the script's, options too."""
-    place = 1
-    while place < len(arguments) and arguments[place].startswith("-") and arguments[place] not in ("-m", "--"):
-        place += 1 if "=" in arguments[place] or arguments[place] in FLAGS else 2
-    return arguments if arguments[place : place + 1] == ["--"] else [*arguments[:place], "--", *arguments[place:]]
-
 
 def exec(
     *command: Annotated[str, Parameter(show=False, allow_leading_hyphen=True)],
@@ -105,9 +94,7 @@ def exec(
     from mpitrain.programs.run import program_of, run
 
     if command and command[0].startswith("-") and command[0] != "-m":
-        ranks = "; for 4 virtual ranks: exec --virtual 4; for 4 real ones: mpitrain run -n 4 exec"
-        hint = ranks if command[0] in ("-n", "-np", "--np", "--ranks") else ""
-        raise UsageError(f"exec: unknown option {command[0]}{hint}", agreed=True)
+        raise UsageError(f"exec: unknown option {command[0]}", agreed=True)
     if not command:
         raise UsageError("exec: expected a script, as in exec --virtual 8 script.py", agreed=True)
     if virtual is None:

@@ -1,10 +1,13 @@
 """`mpitrain export-schedule allreduce --algorithm ring -n 8 --output ring.xml`: a schedule for MSCCL or LogGOPSim."""
 
 from pathlib import Path
+from typing import Annotated
+
+from cyclopts import Parameter
 
 from mpitrain.base.files import write_asked
 from mpitrain.base.files.output_checks import check_outputs
-from mpitrain.cli.arguments import Ranks, algorithms, check_ranks, nbytes_of, ranks_for
+from mpitrain.cli.arguments import Ranks, algorithms, check_ranks, nbytes_of, one_collective, ranks_for
 from mpitrain.cli.inputs import algorithm_files
 from mpitrain.collectives.algorithm import Opaque, segments_of
 from mpitrain.collectives.formats.goal import to_goal
@@ -17,8 +20,8 @@ MOST_RANKS = 1 << 16
 
 def export_schedule(
     collective: str = "allreduce",
-    *,
-    algorithm: str,
+    *others: Annotated[str, Parameter(group="Parameters")],
+    algorithm: str | None = None,
     output: Path,
     ranks: Ranks | None = None,
     root: int | None = None,
@@ -33,6 +36,8 @@ def export_schedule(
     collective
         allreduce, reduce_scatter, allgather, bcast, reduce, gather, scatter, alltoall, scan or exscan. For GOAL also
         barrier or gossip.
+    others
+        The algorithm, as in `export-schedule ring`. You may omit the collective before it.
     algorithm
         An algorithm of the collective, or a file with your own: my_ring.py, or ring.xml. For a torus, give its sides:
         "multiport_swing(sides=4+4)".
@@ -47,14 +52,17 @@ def export_schedule(
     """
     from mpitrain.analysis.prove import proved
 
+    collective, algorithm = one_collective([collective, *others], algorithm)
+    if algorithm is None:
+        raise UsageError("export-schedule: expected an algorithm, as in export-schedule ring --output ring.xml")
     suffix = output.suffix.lower()
     if suffix not in (".xml", ".goal"):
         raise UsageError(f"--output {output}: expected a name that ends in .xml for MSCCL, or in .goal for LogGOPSim")
     if suffix == ".goal" and nbytes is None:
         raise UsageError(f"--output {output}: GOAL lists the bytes of each message: expected --nbytes, such as 1M")
     check_outputs({"--output": output}, algorithm_files(algorithm))
-    found, *others = algorithms(collective, algorithm).values()
-    if others:
+    found, *more = algorithms(collective, algorithm).values()
+    if more:
         raise UsageError(f"--algorithm {algorithm}: expected one algorithm, since a file holds one")
     if isinstance(found, Opaque):
         raise ScheduleError(f"{found}: the MPI library does not show its steps, so there is nothing to export")

@@ -1,118 +1,90 @@
-"""What to say about a command line that the parser refuses: one line, with what to type instead."""
+"""What to say about a command line that the parser refuses, and whose meaning is open: one line, with a hint."""
 
-from collections.abc import Mapping, Sequence
+import os
+from collections.abc import Sequence
 from difflib import get_close_matches
-from itertools import chain, groupby, pairwise
+from itertools import groupby, pairwise
 
 from cyclopts import CoercionError, CycloptsError, UnknownOptionError, UnusedCliTokensError
 
-from mpitrain.cli.parser import COMMANDS
+from mpitrain.cli.guesses import OTHER_COMMANDS, options_of_command
+from mpitrain.cli.parser import NAMES, RANK_OPTION, command_of
 
-RANKS = "for several ranks use mpitrain run -n N"
-IN_A_JOB = "in a SLURM job, mpitrain submit"
 SITE = (
     "for one job: mpitrain submit --dry-run ... | sbatch --OPTION=...; for all jobs: the table [submit] of "
     "~/.config/mpitrain.toml"
 )
-RANK_OPTIONS = ("-n", "-np", "--np", "-N", "--nproc", "--nproc-per-node", "--nproc_per_node")
+RANKS = "for several ranks use mpitrain run -n N; in a SLURM job, mpitrain submit --nodes N --ranks-per-node N"
 HABITS = {
-    **dict.fromkeys(RANK_OPTIONS, f"{RANKS}; {IN_A_JOB} --ranks-per-node N"),
-    "--gpus": f"{RANKS}, with --device cuda; {IN_A_JOB} --gpus-per-node N", "--gpu": "use --device cuda",
-    **dict.fromkeys(("--amp", "--bf16"), "use --precision bf16"), "--fp16": "use --precision fp16",
-    "--bs": "use --batch, or --global-batch", "--wd": "use --weight-decay", "--output-dir": "use --run-dir",
-    "--fsdp": "use --shard parameters", "--zero": "use --shard optimiser, gradients or parameters",
-    "--gradient-accumulation-steps": "use --microbatches", **dict.fromkeys(("-H", "--hostfile"), "use --hosts a:8,b:8"),
-    "--tp": "use --mesh tensor=N", "--pp": "use --mesh pipeline=N",
-    **dict.fromkeys(("--ntasks", "--qos", "--dependency", "--constraint", "--cpus-per-task"), SITE),
-    "--mem": f"{IN_A_JOB} --mem 64G",
-    "--gres": "use --gpus-per-node N", "--mpi": "mpitrain run chooses it for srun; --dry-run shows which",
-    **dict.fromkeys(("--oversubscribe", "--allow-run-as-root"), "omit it: mpitrain run adds it where it is needed"),
-    "-x": "set the variable before the command, as in NAME=1 mpitrain run ...",
-}  # fmt: skip
-"""What people type who know other programs, and how to train so here."""
-
-MEANT = {
-    "--size": "--nbytes", "--bytes": "--nbytes", "--warmup": "--warmup-steps", "--grad-clip": "--clip",
-    "--arch": "--model", "--log-dir": "--run-dir",
-}  # fmt: skip
-"""Options by their names elsewhere."""
-
-OTHER_COMMANDS = {"resume": "--resume RUN", "export": "checkpoint export RUN", "test": "eval RUN", "slurm": "submit"}
-"""Commands by their names elsewhere."""
-
-TRAININGS = ("train", "run", "submit", "sweep", "compare")
-"""The commands that take all options of a training."""
+    ("-N", "--nodes", "--nnodes", "--workers", "--num-workers"): RANKS,
+    ("--clients", "--num-clients"): "each rank is a client: use -n N, or --virtual N to simulate them in one process",
+    (
+        "--gpus",
+        "--gres",
+    ): "use -n N --device cuda, for one GPU a rank; in a SLURM job, mpitrain submit --gpus-per-node N",
+    ("--backend",): "omit it: ranks communicate by MPI, and by NCCL with --device cuda; --engine chooses how on CPUs",
+    ("-o", "--out", "--output", "--output-dir"): "use --folder for the folder of this run, or --run-dir for all runs",
+    ("--amp",): "use --precision bf16 or fp16",
+    ("--zero",): "use --shard optimiser, gradients or parameters",
+    ("--gradient-accumulation-steps",): "use --microbatches, which divides --batch into parts",
+    ("--tp", "--pp"): "use --mesh tensor=N,pipeline=N",
+    ("--hostfile", "--hosts"): "use mpitrain run --hosts a:8,b:8",
+    ("--survive", "--dry-run"): "it is an option of mpitrain run and mpitrain submit",
+    ("--ntasks", "--qos", "--dependency", "--constraint", "--cpus-per-task"): SITE,
+    ("--mem",): "in a SLURM job, mpitrain submit --mem 64G",
+    ("--mpi",): "mpitrain run chooses it for srun; --dry-run shows which",
+    ("-x",): "set the variable before the command, as in NAME=1 mpitrain run ...",
+    ("status", "ps"): "mpitrain runs shows the state of each run, and mpitrain doctor that of this machine",
+    ("list", "ls"): "use mpitrain runs, mpitrain models or mpitrain algorithms",
+    ("plot", "show"): "mpitrain report shows the curves of a run, and mpitrain draw an algorithm",
+}
+"""What people type for a training who know other programs, and what to do here."""
 
 
 def describe_mistake(error: CycloptsError, arguments: Sequence[str]) -> str:
     """Return the line for an error of the parser. `arguments` are those after `mpitrain`."""
+    from mpitrain.training.description.misplaced import is_comparable, remedy_for
+
+    known, command = options_of_command(arguments), command_of(arguments)
+
+    def remedy(word: str) -> str:
+        if "--mesh" not in known or "--strategy" not in known:  # it is no training
+            return ""
+        habit = next((line for words, line in HABITS.items() if word in words), "")
+        return habit or remedy_for(word, "compare" if command == "compare" else "command")
+
     if isinstance(error, UnusedCliTokensError):
-        return _describe_unused_word((error.unused_tokens or ["?"])[0], arguments)
+        word = (error.unused_tokens or ["?"])[0]
+        rows = ([*row] for comparable, row in groupby(arguments, is_comparable) if comparable)
+        row = next((row for row in rows if word in row), [word])  # as in --algorithm ring tree
+        return f"unexpected {word!r}: {remedy(','.join(row)) or _expected_for(word, command)}"
     if isinstance(error, UnknownOptionError):
-        return _describe_unknown_option(error, arguments)
+        option = (error.token.keyword or error.token.value).partition("=")[0]
+        if RANK_OPTION.fullmatch(option) and command == "submit":
+            return f"{option}: use --nodes N --ranks-per-node N"
+        if RANK_OPTION.fullmatch(option) and command == "generate":
+            return f"{option}: use --tokens N for the length, or mpitrain run -n N generate for several ranks"
+        if habit := remedy(option.replace("_", "-")):
+            return f"{option}: {habit}"
+        near = get_close_matches(option[2:], sorted(name[2:] for name in known if name[:2] == "--"), 1, 0.7)
+        words = [word for argument in arguments for word in argument.split("=", argument.startswith("--"))]
+        other = "" if near or "--strategy" in words else remedy(dict(pairwise(words)).get(option, option[2:]))
+        hint = f" Did you mean --{near[0]}?" if near else other and f" Instead, {other}"
+        return f"Unknown option: {option}.{hint}"
     if isinstance(error, CoercionError) and error.token and error.argument:
         word, choices = error.token.value, error.argument.get_choices()
-        if choices and (remedy := _remedy_for(word, arguments)):
-            return f"{error.argument.name} {word}: expected one of {', '.join(choices)}; {remedy}"
+        if choices and remedy(word):
+            return f"{error.argument.name} {word}: expected one of {', '.join(choices)}; {remedy(word)}"
     return " ".join(str(error).split())
 
 
-def _describe_unused_word(word: str, arguments: Sequence[str]) -> str:
-    names = [*chain(*COMMANDS.values())]
-    if not word.endswith(".py") and (remedy := _remedy_for(_as_list(word, arguments), arguments)):
-        return f"unexpected {word!r}: {remedy}"
-    if arguments[0] in names and arguments[0] != "run":
-        return f"unexpected {word!r}: expected options there; see mpitrain {arguments[0]} --help"
+def _expected_for(word: str, command: str) -> str:
+    """Return what is expected in the place of a word that stands behind no option."""
+    if command in NAMES and command not in ("train", "run", "submit"):
+        return f"expected options there; see mpitrain {command} --help"
     if word.endswith(".py"):
-        return f"unexpected {word!r}: expected exec before it, which runs programs of your own"
-    near = [OTHER_COMMANDS[word]] if word in OTHER_COMMANDS else get_close_matches(word, names, 1)
-    meant = "".join(f"; did you mean {name}?" for name in near)
-    return f"unexpected {word!r}: expected a command that mpitrain --help lists{meant}"
-
-
-def _as_list(word: str, arguments: Sequence[str]) -> str:
-    """Return `ring,tree` for a word that stands in a row of algorithms or strategies, as in --strategies ring tree."""
-    from mpitrain.training.description.misplaced import is_comparable
-
-    rows = ([*row] for comparable, row in groupby(arguments, is_comparable) if comparable)
-    return ",".join(next((row for row in rows if word in row), [word]))
-
-
-def _describe_unknown_option(error: UnknownOptionError, arguments: Sequence[str]) -> str:
-    option = (error.token.keyword or error.token.value).partition("=")[0]
-    known = [name for one in error.argument_collection if one.parse for name in one.names if name[:2] == "--"]
-    if option in HABITS and "--mesh" in known:
-        return f"{option}: {HABITS[option]}"
-    if option in (*RANK_OPTIONS, "--ranks"):
-        command = " ".join(one for one in arguments[:1] if one != "run")
-        return f"{option}: for several ranks use mpitrain run -n N {command} ..."
-    near = get_close_matches(option[2:], [name[2:] for name in known], 1, 0.7)  # dashes are alike in all
-    near = [MEANT[option][2:]] if MEANT.get(option) in known else near
-    words = [word for argument in arguments for word in argument.split("=", argument.startswith("--"))]
-    remedy = _remedy_for_unknown(option, dict(pairwise(words)), near, arguments)
-    hints = [f" Did you mean --{name}?" for name in near]
-    if remedy:
-        hints.append(f" {'Or' if hints else 'Instead,'} {remedy}")
-    return f"Unknown option: {option}.{''.join(hints)}"
-
-
-def _remedy_for_unknown(option: str, following: Mapping[str, str], near: list[str], arguments: Sequence[str]) -> str:
-    """Return how to give the value of an unknown option, or its name. `following` has the word after each argument."""
-    from mpitrain.collectives.catalogue import CATALOGUE
-    from mpitrain.training.description.misplaced import options_taking
-
-    value, strategy = following.get(option, ""), following.get("--strategy")
-    if any(name.replace("-", "_") in options_taking(value) for name in near):
-        return ""
-    if strategy in ("gossip", "dpsgd", "sgp", "tracking", "d2", "quasi_global") and value in CATALOGUE["gossip"]:
-        return f"use --strategy {strategy} --topology {value}"
-    return _remedy_for(value, arguments) or _remedy_for(option.lstrip("-"), arguments)
-
-
-def _remedy_for(word: str, arguments: Sequence[str]) -> str:
-    """Return how to give a word to the command of these `arguments`, if that trains and has an option for it."""
-    from mpitrain.training.description.misplaced import remedy_for
-
-    if arguments[0] in chain(*COMMANDS.values()) and arguments[0] not in TRAININGS:
-        return ""
-    return remedy_for(word, "compare" if arguments[0] == "compare" else "command")
+        return "to run a program, use mpitrain run -n N FILE" if os.path.exists(word) else "no such file"
+    if os.path.exists(word):
+        return "expected an option before it: --data, --model, --config or --resume"
+    near = [OTHER_COMMANDS[word]] if word in OTHER_COMMANDS else get_close_matches(word, NAMES, 1)
+    return "expected a command that mpitrain --help lists" + "".join(f"; did you mean {name}?" for name in near)

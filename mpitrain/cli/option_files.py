@@ -4,7 +4,7 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from cyclopts import App, Argument, ArgumentCollection
+from cyclopts import App, Argument, ArgumentCollection, Token
 from cyclopts.config import Dict
 
 from mpitrain.base.messages.spelling import as_flag, flag
@@ -12,6 +12,7 @@ from mpitrain.data import NAMES
 from mpitrain.errors import UsageError
 from mpitrain.training.command.config_file import check_format, options_of, read_options
 from mpitrain.training.description.fields import OnResume
+from mpitrain.training.description.misplaced import EXCHANGING, VALUES, put_in_place
 from mpitrain.training.description.options import AUTO, OPTIONS
 from mpitrain.training.store.run_folder import RunFolder
 
@@ -44,6 +45,22 @@ def from_toml(app: App, commands: tuple[str, ...], arguments: ArgumentCollection
     if begun is not None and ((path := RunFolder(begun).config).exists() or resume is not None):
         asked = "--folder" if resume is None else "--resume"
         _give(app, arguments, path, f"{asked} {begun}: expected the folder of a run", ASKED_ANEW)
+
+
+def move_misplaced(arguments: ArgumentCollection) -> list[str]:
+    """Give each word that has one meaning to the option that takes it, as `put_in_place` does. Return its notes."""
+    named = {one.name: one for one in arguments if one.parse}
+    options = {name: named[flag(name)] for name in VALUES if flag(name) in named}
+    if "--strategies" in named:  # for `compare`, such a word is one of those that it compares
+        options = {name: one for name, one in options.items() if name not in EXCHANGING}
+    tokens = {name: one.tokens[-1] for name, one in options.items() if one.tokens}
+    sources = ["cli", str(Path(_given(arguments, "--config") or ""))]  # and last, the run that is continued
+    origins = {name: [*sources, token.source].index(token.source) for name, token in tokens.items()}
+    changes, notes = put_in_place({name: token.value for name, token in tokens.items()}, "command", origins)
+    if changes.keys() <= options.keys():  # else `Config.completed` moves them
+        for name, value in changes.items():
+            options[name].tokens[:] = [Token(keyword=flag(name), value=value, source="cli")]
+    return notes
 
 
 def run_with_options(resume: Path | None, folder: Path | None) -> Path | None:

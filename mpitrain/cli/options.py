@@ -3,8 +3,11 @@
 import os
 import re
 from collections.abc import Sequence
+from contextlib import redirect_stderr
 from dataclasses import fields, replace
 from functools import cache
+from inspect import BoundArguments
+from io import StringIO
 from itertools import islice
 from pathlib import Path
 from types import SimpleNamespace
@@ -46,10 +49,15 @@ class Asked(NamedTuple):
     folder: Path | None
 
 
+def parsed_ahead(command: str, arguments: Sequence[str]) -> BoundArguments:
+    """Parse the arguments of a command that ranks will run. Its notes are left to them."""
+    with redirect_stderr(StringIO()):
+        return parser().parse_args([command, *arguments], exit_on_error=False, print_error=False)[1]
+
+
 def train_options(arguments: Sequence[str]) -> Asked:
     """Before anything starts or waits in a queue: `UsageError` or `CycloptsError` for the first that is wrong."""
-    _, bound, _ = parser().parse_args(["train", *arguments], exit_on_error=False, print_error=False)
-    given = bound.arguments
+    given = parsed_ahead("train", arguments).arguments
     resume, folder = given.get("resume"), given.get("folder")
     return Asked(checked_options(given.get("options", Config()), run_with_options(resume, folder))[0], resume, folder)
 

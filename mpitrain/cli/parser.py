@@ -1,11 +1,16 @@
 """The catalogue of commands, and the parser that is made from it."""
 
 import os
+import re
+import sys
+from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, get_args
 
 from mpitrain import __version__
+from mpitrain.base.messages.escaping import for_terminal
+from mpitrain.launch.environment import environment_rank
 
 if TYPE_CHECKING:  # it is loaded late: under a launcher, most ranks get it from rank 0
     from cyclopts import App, ArgumentCollection
@@ -31,6 +36,7 @@ COMMANDS = {
     },
     "Programs written for mpi4py or PyTorch": {"exec": "Run one unchanged, on real or virtual ranks."},
     "Study collective algorithms, without MPI": {
+        "algorithms": "List the algorithms, gossip graphs and strategies.",
         "draw": "Show what each rank sends, round by round.",
         "prove": "Prove an algorithm correct, also your own.",
         "price": "Predict what algorithms cost on an interconnect.",
@@ -48,13 +54,34 @@ COMMANDS = {
         "calibrate": "Measure what a message costs, for predictions.",
         "autopsy": "Find where the ranks of a dead job went different ways.",
     },
+    "Help": {"help": "Explain a command: mpitrain help train.", "version": "Print the version."},
 }
 """By group, each command's line in `mpitrain --help`. A command is the function of its name in the file of its name,
 which is loaded when the command is used."""
 
+NAMES = [name for group in COMMANDS.values() for name in group]
+
+RANK_OPTION = re.compile(
+    r"(?P<name>-n|-np|--np|--ranks|--nprocs?|--num[-_]proc(s|esses)?|--nproc[-_]per[-_]node|--world[-_]size)"
+    r"(=(?P<joined>.+)|(?P<digits>\d+))?"
+)
+"""The number of ranks, as mpirun, horovodrun, torchrun and accelerate ask for it."""
+
 ABOUT = """Train neural networks on many MPI processes, with explicit collectives.
 
-Try `mpitrain run -n 4`. For options: `mpitrain COMMAND --help`."""
+Try `mpitrain run -n 4`. For options: `mpitrain help COMMAND`."""
+
+
+def command_of(arguments: Sequence[str]) -> str:
+    """Return the first argument, or `train` if that is an option."""
+    return arguments[0] if arguments and not arguments[0].startswith("-") else "train"
+
+
+@cache  # a command line may be parsed several times
+def say(note: str) -> None:
+    """Print how a word of the command line is understood: on stderr, once, and only on rank 0."""
+    if (launched := environment_rank(os.environ)) is None or launched.rank == 0:
+        print(for_terminal(f"mpitrain: {note}"), file=sys.stderr, flush=True)
 
 
 def complete_options(app: "App", commands: tuple[str, ...], arguments: "ArgumentCollection") -> None:
@@ -63,6 +90,11 @@ def complete_options(app: "App", commands: tuple[str, ...], arguments: "Argument
         from mpitrain.cli.option_files import from_toml
 
         from_toml(app, commands, arguments)
+    if any(argument.name == "--strategy" for argument in arguments):
+        from mpitrain.cli.option_files import move_misplaced
+
+        for note in move_misplaced(arguments):
+            say(note)
     for argument in arguments:
         if Path in (argument.hint, *get_args(argument.hint)):
             argument.tokens[:] = [one.evolve(value=os.path.expanduser(one.value)) for one in argument.tokens]
@@ -82,10 +114,11 @@ def parser(is_overview: bool = False) -> "App":
         suppress_keyboard_interrupt=False,
         default_parameter=Parameter(allow_repeating=True),  # the last counts, as scripts with "$@" at the end expect
     )
-    others = app["--help"].group = app["--version"].group = Group("Help", sort_key=(2,))
-    app.register_install_completion_command(group=others, help="Let Tab complete commands and options.")
-    for place, (title, lines) in enumerate(COMMANDS.items()):
-        group = Group(title, sort_key=(0, place))
+    groups = {title: Group(title, sort_key=(0, place)) for place, title in enumerate(COMMANDS)}
+    app["--help"].show = app["--version"].show = False
+    app.register_install_completion_command(group=groups["Help"], help="Let Tab complete commands and options.")
+    for title, lines in COMMANDS.items():
+        group = groups[title]
         for order, (name, line) in enumerate(lines.items()):
             function, listed = name.replace("-", "_"), line if is_overview else None
             app.command(f"mpitrain.cli.{function}:{function}", name=name, group=group, sort_key=order, help=listed)

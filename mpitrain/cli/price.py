@@ -28,8 +28,8 @@ from mpitrain.cli.arguments import (
     Ranks,
     Sizes,
     algorithms,
+    asked_for,
     check_ranks,
-    gossip_on,
     nbytes_of,
     ranks_for,
     ring_of_sequence,
@@ -62,7 +62,7 @@ ALPHA, BETA, GAMMA = 1.5e-6, 1 / 12.5e9, 1 / 20e9
 
 def price(
     collective: str | None = None,
-    *,
+    *others: Annotated[str, Parameter(group="Parameters")],
     algorithm: str | None = None,
     topology: str | None = None,
     ranks: Ranks | None = None,
@@ -86,6 +86,8 @@ def price(
     collective
         allreduce, reduce_scatter, allgather, bcast, reduce, gather, scatter, alltoall, scan, exscan, barrier or gossip;
         or sequence, for one layer of ring attention whose keys and values together have --nbytes. Default: allreduce.
+    others
+        Algorithms, as in `price ring tree`. You may omit the collective before them.
     algorithm
         An algorithm of the collective, or a file with your own: my_ring.py, or my_ring.py:my_allreduce. Several:
         all,my_ring.py. Default: all.
@@ -113,11 +115,20 @@ def price(
     json
         Also write them to this file, as JSON.
     """
-    if topology is not None:
-        collective, algorithm = gossip_on(topology, collective, algorithm)
-    collective = collective or "allreduce"
-    asked = {} if collective == "sequence" else algorithms(collective, algorithm)
+    asked = asked_for([collective, *others], algorithm, topology)
+    if len(asked) > 1 and (csv or json):
+        raise UsageError(f"--{'csv' if csv else 'json'}: expected one collective, found {', '.join(map(str, asked))}")
     found = network_of(network_name(network, latency, bandwidth), alpha=alpha, beta=beta, gamma=gamma)
+    for collective, names in asked.items():
+        check_outputs({"--csv": csv, "--json": json}, [network, *algorithm_files(names), *listed(names or "")])
+        _write(_show_prices(collective or "allreduce", names, ranks, nbytes, found, simulate), found, csv, json)
+
+
+def _show_prices(
+    collective: str, algorithm: str | None, ranks: int | None, nbytes: Sequence[str], found: Network, simulate: bool
+) -> list[dict[str, Any]]:
+    """Print the table of one collective on the interconnect that was `found`, and return its records."""
+    asked = {} if collective == "sequence" else algorithms(collective, algorithm)
     given, ranks = ranks is not None, ranks_for(asked.values(), ranks, _default_ranks(found))
     check_ranks(ranks, MOST_RANKS)
     nbytes = nbytes or (("1",) if collective == "barrier" else SIZES)
@@ -126,11 +137,9 @@ def price(
         found.check_ranks(ranks)
     except ValueError as error:
         raise UsageError(f"--ranks {ranks}: {error}" if given else f"{ranks} ranks, without --ranks: {error}") from None
-    check_outputs({"--csv": csv, "--json": json}, [network, *algorithm_files(algorithm), *listed(algorithm or "")])
     quote = partial(_row, ranks, found, list(sizes.values()), simulate)
     if collective == "sequence":
-        _write(_show_sequence(ranks, found, sizes, list(map(quote, ring_of_sequence(algorithm)))), found, csv, json)
-        return
+        return _show_sequence(ranks, found, sizes, list(map(quote, ring_of_sequence(algorithm))))
     for one in asked.values():
         if not isinstance(one, Algorithm):
             raise ScheduleError(f"{one}: the MPI library does not show its steps, so there is nothing to price")
@@ -148,7 +157,7 @@ def price(
     ranges = [row.curve.name for row in rows if any(one.lower != one.upper for one in row.quotes.values())]
     if simulate and ranges:
         print(f"not simulated, with more than {SIMULATED:,} messages: {', '.join(ranges)}")
-    _write(records(prices), found, csv, json)
+    return records(prices)
 
 
 def _default_ranks(network: Network) -> int:

@@ -1,10 +1,13 @@
 """`mpitrain prove`: prove the catalogue's algorithms, and what their cards say, at every size up to one."""
 
 import time
+from typing import Annotated
 
-from mpitrain.cli.arguments import Ranks, algorithms, check_ranks, gossip_on, own_size, ranks_for
+from cyclopts import Parameter
+
+from mpitrain.cli.arguments import Ranks, algorithms, asked_for, check_ranks, own_size, ranks_for
 from mpitrain.collectives.algorithm import Opaque
-from mpitrain.collectives.catalogue import CATALOGUE, collectives_of, near, own_file
+from mpitrain.collectives.catalogue import CATALOGUE, collectives_of, listed, near, own_file
 from mpitrain.collectives.graphs import graph_of
 from mpitrain.collectives.schedule import spell
 from mpitrain.collectives.step_table import table_of
@@ -13,7 +16,7 @@ from mpitrain.errors import ScheduleError, UsageError
 
 def prove(
     collective: str | None = None,
-    *,
+    *others: Annotated[str, Parameter(group="Parameters")],
     algorithm: str | None = None,
     topology: str | None = None,
     ranks: Ranks | None = None,
@@ -28,6 +31,8 @@ def prove(
     collective
         allreduce, reduce_scatter, allgather, bcast, reduce, gather, scatter, alltoall, scan, exscan, barrier or gossip.
         Default: all.
+    others
+        Algorithms, as in `prove ring tree`. You may omit the collective before them.
     algorithm
         An algorithm of the collective, or a file with your own: my_ring.py, my_ring.py:my_allreduce, or MSCCL's
         ring.xml. Default: all.
@@ -43,16 +48,15 @@ def prove(
     from mpitrain.analysis.prove import applicable, shown, with_sizes
     from mpitrain.analysis.prove import prove as proved
 
-    if topology is not None:
-        collective, algorithm = gossip_on(topology, collective, algorithm)
-    families = [collective] if collective else list(CATALOGUE) if algorithm is None else collectives_of(algorithm)
-    if not families:
-        names = {name for family in CATALOGUE.values() for name in family}
-        if own_file(algorithm or "") or algorithm in CATALOGUE:
-            algorithms("allreduce", algorithm)  # which says what the file lacks, or where a collective belongs
-        raise UsageError(f"no algorithm {algorithm!r}: expected {near(algorithm or '', names)}")
-    for family in families:
-        for found in algorithms(family, algorithm).values():
+    families = asked_for([collective, *others], algorithm, topology, everywhere=True)
+    if None in families and (algorithm := families[None]) is not None:
+        if not all(own_file(name) or collectives_of(name) for name in listed(algorithm)):
+            names = {name for family in CATALOGUE.values() for name in family}
+            raise UsageError(f"no algorithm {algorithm!r}: expected {near(algorithm, names)}")
+        families = asked_for([algorithm], None, everywhere=True)
+    for family, named in (dict.fromkeys(CATALOGUE) if None in families else families).items():
+        assert family is not None
+        for found in algorithms(family, named).values():
             if isinstance(found, Opaque):
                 raise ScheduleError(f"{found}: the MPI library does not show its steps, so there is nothing to prove")
             began = time.perf_counter()

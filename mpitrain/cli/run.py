@@ -8,16 +8,17 @@ import sys
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from functools import cache, partial
-from itertools import chain, dropwhile, pairwise
+from itertools import dropwhile
 from pathlib import Path
 from typing import Annotated
 
 from cyclopts import Parameter
 
+from mpitrain.cli.delimiter import is_program, is_python
 from mpitrain.cli.early_start import option_files, run_named
 from mpitrain.cli.inputs import algorithm_files, module_files
 from mpitrain.cli.options import Asked, check_data, fits_fewer_ranks, train_options
-from mpitrain.cli.parser import COMMANDS
+from mpitrain.cli.parser import NAMES
 from mpitrain.engines.watch.starting import limits_of
 from mpitrain.errors import UsageError
 from mpitrain.launch.arguments import hidden_from_launcher
@@ -30,30 +31,8 @@ from mpitrain.launch.roll import HOST_LOST
 from mpitrain.launch.supervisor import say
 from mpitrain.launch.times import TIMES, check_scale
 
-FLAGS = ("--survive", "--dry-run", "--exclusive", "--no-exclusive", "--preflight", "--no-preflight")
-"""Options without a value, of this command and of `submit`."""
-
 SAVES = {"sweep": "save their trials and to end", "compare": "end", "exec": "end"}
 """What SIGUSR1 asks of the ranks of other commands than `train`."""
-
-
-def with_delimiter(arguments: list[str]) -> list[str]:
-    """What follows a program is the program's, even -n. Options of training may stand among ours."""
-    for place, (before, word) in enumerate(pairwise(arguments), 1):
-        is_value = before.startswith("-") and "=" not in before and before not in FLAGS and not before[2:].isdigit()
-        if word == "--" or (not is_value and word != "exec" and word in chain(*COMMANDS.values())):
-            break
-        if not is_value and (word == "exec" or is_python(word) or is_program(word)):
-            return [*arguments[:place], "--", *arguments[place:]]
-    return arguments
-
-
-def is_python(word: str) -> bool:
-    return bool(re.fullmatch(r"python[\d.]*", Path(word).name))
-
-
-def is_program(word: str) -> bool:
-    return word == "-m" or (word.endswith(".py") and not word.startswith("-"))
 
 
 def run(
@@ -70,6 +49,8 @@ def run(
     dry_run: Annotated[bool, Parameter(negative="")] = False,
 ) -> int:
     """Train under the MPI launcher that fits this machine: mpitrain run -n 8 [train options]
+
+    `mpitrain help train` shows the options of a training.
 
     Other programs, too: mpitrain run -n 8 program.py. They run as with `mpitrain exec`; all that follows the
     name of a program goes to it.
@@ -107,7 +88,7 @@ def run(
     check_scale()
     waiting = seconds_to_wait(wait_for_hosts, survive)
     interpreter, arguments = as_command(arguments)
-    training = not arguments or arguments[0] not in chain(*COMMANDS.values())
+    training = not arguments or arguments[0] not in NAMES
     if survive and not training and arguments[0] not in ("sweep", "exec"):
         raise UsageError(f"--survive: expected a training, a sweep or a program, found {arguments[0]}; omit --survive")
     if max_restarts is not None and (max_restarts < 0 or not survive or arguments[:1] != ("exec",)):
@@ -132,6 +113,8 @@ def run(
     if asked is not None and not (hosts or dry_run):
         check_data(asked)
     others = () if hosts is None else hosts_of(hosts)
+    if others and ranks == sum(host.ranks for host in others):  # as horovodrun and mpirun want it
+        ranks = None
     limit = limits_of(os.environ, TIMES.silence, None if asked is None else asked.config.stall_abort).abort
     job = AskedJob(
         survey(os.environ),
@@ -228,7 +211,7 @@ def as_command(arguments: tuple[str, ...]) -> tuple[list[str], tuple[str, ...]]:
         if arguments[0] != "-m" and not Path(arguments[0]).exists():
             raise UsageError(f"{arguments[0]}: no such file, expected a program")
         return [], ("exec", *arguments)
-    return [], arguments
+    return [], arguments[arguments[:1] == ("train",) :]
 
 
 def options_of_python(arguments: tuple[str, ...]) -> tuple[list[str], tuple[str, ...]]:

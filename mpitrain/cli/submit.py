@@ -15,6 +15,7 @@ from typing import Annotated, Any, NamedTuple
 from cyclopts import Parameter
 
 from mpitrain.base.files import toml
+from mpitrain.cli.delimiter import with_delimiter
 from mpitrain.cli.early_start import option_files
 from mpitrain.cli.options import Asked, check_data, check_ranks_of_job, train_options
 from mpitrain.cli.run import as_command, programs_of, seconds_to_wait
@@ -89,6 +90,8 @@ def submit(
 
     Two minutes before its time limit the job saves the run, and goes back into the queue; there it continues, on the
     nodes that it gets. After a preemption, or if a node fails, it continues from its last checkpoint.
+
+    `mpitrain help train` shows the options of a training.
 
     A sweep continues likewise: mpitrain submit --nodes 2 sweep --vary lr=0.01,0.1 --folder runs/rates
 
@@ -197,8 +200,6 @@ def _known(arguments: Sequence[str], configs: Sequence[str], programs: Sequence[
 
 def _name_of_program(command: Sequence[str]) -> str:
     """Return a name for the job of `exec ... program.py`. `UsageError` if there is no such file."""
-    from mpitrain.cli.exec import with_delimiter
-
     words = with_delimiter(list(command))
     program = words[words.index("--") + 1 :]
     if program[:1] == ["-m"] and program[1:]:

@@ -10,9 +10,9 @@ from typing import Annotated, Any
 
 from cyclopts import Argument, ArgumentCollection, CycloptsError, Group, Parameter, Token
 
-from mpitrain.cli.mistakes import MEANT
-from mpitrain.cli.options import Asked
-from mpitrain.cli.parser import parser
+from mpitrain.cli.guesses import real_name
+from mpitrain.cli.options import Asked, parsed_ahead
+from mpitrain.cli.parser import parser, say
 from mpitrain.cli.runs import print_sweep
 from mpitrain.cli.train import check_trace, on_ranks
 from mpitrain.engines.agreement import text_of
@@ -23,6 +23,7 @@ from mpitrain.tools.sweeps.sweep import OF_THE_JOB, Sweep
 from mpitrain.tools.sweeps.trials import TrialSignals
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.flags import Whole
+from mpitrain.training.description.misplaced import put_in_place
 from mpitrain.world import World
 
 DEFAULTS = Config()
@@ -67,9 +68,12 @@ def sweep(
     config
         TOML file with any options of train, without the dashes. Options on the command line take precedence.
     preflight
-        First check that all ranks run the same, and that messages pass between the nodes.
+        First check that all ranks run the same software, and that messages pass between the nodes.
     """
     planned, signals = _planned(vary, folder, trials, ranks_per_trial, options), TrialSignals()
+    for values in planned.record.trials.values():
+        for note in put_in_place(values, "command")[1]:
+            say(note)
     check_trace([planned.job, *(trial.config for trial in planned.trials)], config)
     return for_launcher(on_ranks(planned.job, partial(_train, planned, signals), signals, preflight))
 
@@ -95,7 +99,7 @@ def _train(planned: Sweep, signals: TrialSignals, world: World) -> bool:
 
 def sweep_options(arguments: Sequence[str]) -> tuple[Sweep, Asked]:
     """Check the options of a sweep before a job starts. Return it, and what its first trial means to `train`."""
-    _, bound, _ = parser().parse_args(["sweep", *arguments], exit_on_error=False, print_error=False)
+    bound = parsed_ahead("sweep", arguments)
     bound.apply_defaults()
     planned = _planned(*(bound.arguments[name] for name in ("vary", "folder", "trials", "ranks_per_trial", "options")))
     planned.folder.check_takes(planned.record)
@@ -139,8 +143,9 @@ def _axis(text: str, known: ArgumentCollection) -> Axis:
 def _argument(name: str, known: ArgumentCollection) -> Argument:
     """Return the option of `train` that has this name, if it can vary."""
     names = {one: argument for argument in known if argument.parse for one in argument.names if one[:2] == "--"}
+    name = name if name in names else real_name(name, names) or name
     if name not in names:
-        near = [MEANT[name][2:]] if MEANT.get(name) in names else get_close_matches(name[2:], [n[2:] for n in names], 1)
+        near = get_close_matches(name[2:], [one[2:] for one in names], 1)
         raise UsageError("expected an option of train before the =" + "".join(f"; did you mean {one}?" for one in near))
     argument = names[name]
     if not argument.keys or argument.field_info.name in (*OF_THE_JOB, "slow"):

@@ -61,9 +61,9 @@ def train(
         rounding on another number of ranks. With --folder, a new run branches from it, or from one of its
         checkpoints, such as RUN/checkpoints/24.
     folder
-        Folder of this run, in the place of a new one in --run-dir: the run starts there, or continues. For batch jobs.
+        Folder of this run, instead of a new one in --run-dir. The run starts there, or continues if it has begun.
     preflight
-        First check that all ranks run the same, and that messages pass between the nodes.
+        First check that all ranks run the same software, and that messages pass between the nodes.
     """
     try:
         checked, notes = checked_options(options, run_with_options(resume, folder))

@@ -760,5 +760,4 @@ def test_short_names_continue_a_run_of_the_full_ones():
 
     assert on(3, steps, epochs=1, algorithm="tree") == [1]
     assert on(3, steps, epochs=2, algorithm="binomial_tree") == [2]
-    with pytest.raises(UsageError, match=r"^algorithm='gossip': expected one allreduce; use strategy='gossip'"):
-        on(3, steps, epochs=3, algorithm="gossip")
+    assert on(3, steps, epochs=3, strategy="tree") == [3]

@@ -44,10 +44,10 @@ def test_faults_in_a_file_are_one_line(here, tmp_path, content, fault):
 
 @pytest.mark.thorough
 def test_help_names_every_option_and_its_default(mpitrain):
-    code, out, _ = mpitrain("train", "--help", COLUMNS="200")
+    code, out, _ = mpitrain("help", "train", "all", COLUMNS="200")
     assert code == 0
     for field in fields(Config):
-        assert option(field.name) in out
+        assert (option(field.name) in out) == (field.name != "chosen")
     for default in ("[default: auto]", "[default: 1048576]", "[default: runs]"):
         assert default in out
 

@@ -124,9 +124,6 @@ WRONG = {
     "--virtual 2 --eager many program.py": "--eager many: expected ",
     "--virtual 0 program.py": "--virtual 0: expected ",
     "--virtual 2 --fast program.py": "exec: unknown option --fast",
-    "-n 4 program.py": (
-        "exec: unknown option -n; for 4 virtual ranks: exec --virtual 4; for 4 real ones: mpitrain run -n 4 exec\n"
-    ),
     "--label program.py": "exec --label: expected --virtual too, as in exec --virtual 8 --label ...",
     "--virtual 2 --algorithm ring program.py": "exec --virtual: expected no --algorithm or --torch",
     "--virtual 2 --slow 5:2 program.py": "--slow 5:2: expected ranks below 2, found 5",

@@ -72,24 +72,13 @@ def test_a_sweep_continues_under_either_name(here, tmp_path):
 
 
 MISPLACED = {
-    "--algorithm gossip": "--algorithm gossip: expected one allreduce; use --strategy gossip",
-    "--strategy ring": "--strategy ring: expected one strategy; use --algorithm ring",
-    "--strategy Tree": "--strategy Tree: expected one strategy; use --algorithm tree",
     "--exponential": "Unknown option: --exponential. Instead, use --strategy 'sgp(graph=exponential)'",
-    "--algorithm adam": "--algorithm adam: expected one allreduce; use --optimiser adam",
     "--compress gossip": "--compress gossip: expected a compressor; use --strategy gossip",
-    "--strategy allreduce": "--strategy allreduce: expected one strategy; use --algorithm ring",
-    "--strategy sgp --peers ring": "Unknown option: --peers. Instead, use --strategy sgp --topology ring",
-    "compare --strategy ring,tree": "--strategy ring,tree: expected one strategy; use --strategies ring,tree",
     "--algorithm nccl": f"--algorithm nccl: expected one allreduce; {GPU}",
     "--engine nccl": f"--engine nccl: expected one of auto, mpi, shared, solo; {GPU}",
-    "--backend nccl": f"Unknown option: --backend. Instead, {GPU}",
-    "--backend=mpi": "Unknown option: --backend. Instead, use --engine mpi",
-    "--gossip": "Unknown option: --gossip. Instead, use --strategy gossip",
-    "run -n 2 ring": "unexpected 'ring': use --algorithm ring",
+    "--transport=mpi": "Unknown option: --transport. Instead, use --engine mpi",
     "--algorithm ring,tree": f"--algorithm ring,tree: expected one allreduce; {COMPARE}",
     "--algorithm ring tree": f"unexpected 'tree': {COMPARE}",
-    "compare --algorithm ring,tree": "--algorithm ring,tree: expected one allreduce; use --strategies ring,tree",
 }
 
 
@@ -103,11 +92,9 @@ def test_a_word_in_the_wrong_place(here, tmp_path, typed, line):
 @pytest.mark.parametrize(
     ("typed", "ending"),
     [
-        ("--lr-schedule linear", "Did you mean --schedule?"),
+        ("--schedul linear", "Did you mean --schedule?"),
         ("--model gossip", "unet, or a pretrained model; use --strategy gossip"),
         ("--strategy gossip --algorithm tree", "expected auto with --strategy gossip, which chooses its own"),
-        ("compare --strategies ring,topk", "; use --strategies sync+topk"),
-        ("compare --strategies Ring", "; use --strategies ring"),
         ("compare --strategies tree+sign", "a compressor chooses its own algorithm; use sync+sign"),
     ],
 )
@@ -125,12 +112,10 @@ def test_a_folder_or_a_file_may_have_such_a_name(here, tmp_path):
 
 def test_other_commands_do_not_point_to_options_of_training(here):
     assert here("draw", "--backend", "nccl")[2] == "mpitrain: Unknown option: --backend.\n"
-    for command in ("draw", "prove"):
-        assert here(command, "--algorithm", "gossip")[2].endswith("as in mpitrain draw gossip\n")
 
 
 def test_the_help_says_which_strategies_are_gossip(here):
-    text = " ".join(here("train", "--help")[1].replace("│", " ").split())
+    text = " ".join(here("help", "train", "strategy")[1].replace("│", " ").split())
     assert "By gossip with neighbours: gossip, which also suits unequal data; the published dpsgd," in text
 
 
@@ -141,10 +126,8 @@ def trainer(world, **options):
 @pytest.mark.parametrize(
     ("given", "error", "algorithms"),
     [
-        ({"algorithm": "gossip"}, UsageError, "one_peer_exponential(round=0), one_peer_exponential(round=1)"),
         ({"collective": "ring"}, TypeError, "ring"),
         ({"strategy": "gossip", "graph": "direct"}, TypeError, "direct(round=0)"),
-        ({"strategy": "tree"}, UsageError, "binomial_tree"),
         ({"precision": "ring"}, UsageError, "ring"),
     ],
     ids=str,
@@ -155,6 +138,15 @@ def test_a_wrong_keyword_gets_one_that_works(given, error, algorithms):
     remedy = str(raised.value).partition("; use ")[2]
     right = eval(f"dict({remedy})")
     assert virtual.run(lambda world: trainer(world, **right).strategy.algorithms, 3).results == [algorithms] * 3
+
+
+def test_a_program_takes_the_words_of_the_command_line(capsys):
+    def algorithms(**given):
+        return virtual.run(lambda world: trainer(world, **given).strategy.algorithms, 3).results
+
+    assert algorithms(strategy="tree") == ["binomial_tree"] * 3
+    assert capsys.readouterr().out == "strategy='tree' means algorithm='binomial_tree'\n"
+    assert algorithms(algorithm="gossip") == algorithms(strategy="gossip")
 
 
 @pytest.mark.parametrize(

@@ -25,7 +25,7 @@ from mpitrain.torch.loop.run import TorchRun
 from mpitrain.torch.loop.splits import columns_of, is_other_split
 from mpitrain.torch.loop.values import is_distributed
 from mpitrain.training.description import rules
-from mpitrain.training.description.misplaced import check_placed
+from mpitrain.training.description.misplaced import EXCHANGING, check_placed, put_in_place
 from mpitrain.training.description.options import Options
 from mpitrain.training.description.run import Description, Exchange
 from mpitrain.training.description.words import check_algorithm, fitting
@@ -62,6 +62,10 @@ def assemble(
     numbers = {"workers": (workers, 0), "seed": (seed or 0, 0), "threads": (1 if threads is None else threads, 1)}
     numbers["sync_steps"] = sync_steps, 0
     agreed(world, lambda: PartReader(dataset, collate, 0))
+    moved: dict[str, Any]
+    moved, notes = put_in_place({name: getattr(options, name) for name in EXCHANGING}, "torch")
+    options = replace(options, **moved)
+    run.warn(*notes)
     making = agreed(world, lambda: _checked_strategy(world, run.objects, options, numbers))
     making = fitting(making, graph=graph)
     global_batch = int(options.global_batch or 0)

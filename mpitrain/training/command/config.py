@@ -31,7 +31,7 @@ from mpitrain.parallel.footprint import unwrapped
 from mpitrain.parallel.strategies.catalogue import strategy_named, without_graph_file
 from mpitrain.training.command.flags import with_flags
 from mpitrain.training.description import rules
-from mpitrain.training.description.misplaced import check_placed
+from mpitrain.training.description.misplaced import check_placed, put_in_place
 from mpitrain.training.description.options import AUTO, RECIPE_OPTIONS, Options, unused_options
 from mpitrain.training.description.run import Description, Exchange, Ranks
 from mpitrain.training.description.words import check_algorithm, collectives_of, graph_named, placed
@@ -138,6 +138,9 @@ class Config(Options):
         The options for data of a path are only checked: what they leave open depends on the data, see `suited`.
         `UsageError` names the first value that is wrong.
         """
+        moved: dict[str, Any] = put_in_place(self.values(), "command")[0]  # as in the trials of a sweep
+        if moved:
+            return replace(self, **moved).completed()
         paths: dict[str, Any] = {
             one.name: Path(os.path.expanduser(path))
             for one in fields(self)

@@ -90,6 +90,7 @@ def with_flags(only: Collection[str] | None = None, helps: Mapping[str, str] = {
                 negative="",
                 alias=declared.alias,
                 choices=declared.choices or None,
+                show=not declared.is_internal and (only is None or name in only),
                 parse=only is None or name in only,
             )
             parsed = [PARSED[one] for one in (hint, *get_args(hint)[:1]) if one in PARSED][:1]

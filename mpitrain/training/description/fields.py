@@ -70,6 +70,7 @@ class Declaration(NamedTuple):
         interchangeable: Values between which a resume may switch, even if the option is fixed.
         keyword: Whether `Trainer` takes it as a keyword of this name.
         alias: Another flag for it.
+        is_internal: Whether only runs set it, so that the help hides it.
     """
 
     help: str
@@ -80,6 +81,7 @@ class Declaration(NamedTuple):
     interchangeable: tuple[str, ...]
     keyword: bool
     alias: str | None
+    is_internal: bool
 
 
 def option(
@@ -92,11 +94,12 @@ def option(
     interchangeable: tuple[str, ...] = (),
     keyword: bool = False,
     alias: str | None = None,
+    is_internal: bool = False,
 ) -> Any:
     """Return the field of an option. `Declaration` explains the arguments."""
     if names := tuple(choices):
         ranges += (Range(f"one of {', '.join(names)}", names.__contains__),)
-    declaration = Declaration(help, heading, ranges, names, resume, interchangeable, keyword, alias)
+    declaration = Declaration(help, heading, ranges, names, resume, interchangeable, keyword, alias, is_internal)
     return field(default=default, metadata={"declaration": declaration})
 
 

@@ -65,18 +65,18 @@ def _is_deal(text: str) -> bool:
 
 HEADINGS = (
     FIRST := "Model and data",
-    FROM_FILES := "Options from files",
+    STRATEGY := "Strategy",
+    COMMUNICATION := "Communication",
+    VIRTUAL := "Virtual ranks",
+    FROM_FILES := "Resuming, and options from files",
     NETWORK := "Architecture",
     DATA := "Batches",
     OPTIMISATION := "Optimisation",
     COMPUTATION := "Computation",
     PARALLELISM := "Parallelism",
-    STRATEGY := "Strategy",
-    COMMUNICATION := "Communication",
-    VIRTUAL := "Virtual ranks",
     OUTPUT := "Output",
     COLUMNS := "What to read from the data",
-    FILES := "How a file is written (found by itself, if it is not ambiguous)",
+    FILES := "How a file is written",
 )
 """The groups of options, in the order of --help."""
 
@@ -97,9 +97,9 @@ MESH = Range(f"sizes such as data=2,tensor=2, of the dimensions {', '.join(SIDES
 SLOW = Range("a rank and a factor of 1 or more, such as 1:4.0", re.compile(f"{FACTOR}(,{FACTOR})*").fullmatch)
 PERIOD = Range("steps such as 500, or a time such as 30s, 10m or 2h", re.compile(r"0*[1-9]\d{0,8}[smh]?").fullmatch)
 SEED = Range("0 or more", lambda seed: min(seed if isinstance(seed, tuple | list) else [seed]) >= 0)  # as in NumPy
-LATENCY_HELP = "In place of --network, a flat interconnect with this time for each message: 5ms, 1.5us (the default)."
+LATENCY_HELP = "Instead of --network, a flat interconnect with this time for each message: 5ms, 1.5us (the default)."
 BANDWIDTH_HELP = (
-    "In place of --network, a flat interconnect with this rate for each rank, in bits or bytes: 100Mb/s, 12.5GB/s, "
+    "Instead of --network, a flat interconnect with this rate for each rank, in bits or bytes: 100Mb/s, 12.5GB/s, "
     "100Gbps (the default)."
 )
 FOLDER_NAME = Range("a name without /", lambda name: name not in ("", ".", "..") and "/" not in name)
@@ -147,7 +147,7 @@ class FileOptions:
     lead: int | None = option(
         COLUMNS,
         None,
-        "Learn a forecast from NetCDF, HDF5 or Zarr files with a time axis: the target lies so many steps later.",
+        "Learn a forecast from NetCDF, HDF5 or Zarr files with a time axis: the target is this many steps later.",
         POSITIVE,
     )
     history: int | None = option(
@@ -156,7 +156,7 @@ class FileOptions:
     rollout: int | None = option(
         COLUMNS,
         None,
-        "Predictions in a row, each from the one before. Default: 1, or as in the run that is used.",
+        "Steps of a forecast, each predicted from the one before. Default: 1, or as in the run that is used.",
         POSITIVE,
     )
     axes: str | None = option(
@@ -166,9 +166,7 @@ class FileOptions:
         "their coordinates.",
         UTF8,
     )
-    separator: str | None = option(
-        FILES, None, 'What stands between the cells of a CSV file, such as ";", tab or space.'
-    )
+    separator: str | None = option(FILES, None, 'Delimiter between the cells of a CSV file, such as ";", tab or space.')
     decimal: str | None = option(FILES, None, "Decimal mark of the numbers in a table.", choices=(".", ","))
     encoding: str | None = option(
         FILES, None, "Encoding of a text file that is not UTF-8, such as windows-1252 or cp1251.", resume=OnResume.FREE
@@ -227,7 +225,7 @@ class DataOptions(FileOptions):
     sequence: int | None = option(
         COLUMNS,
         None,
-        "Bytes or tokens in a sample of text, or samples in a sound. Default: depends on --size, or on the data.",
+        "Length of a sample: bytes or tokens of text, or samples of audio. Default: depends on --size, or on the data.",
         POSITIVE,
     )
 
@@ -299,7 +297,7 @@ class Options(DataOptions, Subject):
     experts: int | None = option(
         NETWORK,
         None,
-        "Put a mixture of this many experts in the place of each mlp of gpt. --mesh expert=2 deals them to 2 ranks.",
+        "Replace each mlp of gpt by a mixture of this many experts. --mesh expert=2 divides them between 2 ranks.",
         between(1, 1024),
     )
     experts_per_token: int | None = option(
@@ -308,7 +306,7 @@ class Options(DataOptions, Subject):
     dropout: float | None = option(
         NETWORK,
         None,
-        "Share of numbers that are set to 0 at the end of each branch (gpt). For a pretrained model it replaces every "
+        "Dropout probability at the end of each residual branch (gpt). For a pretrained model it replaces every "
         "dropout; 0 switches them off.",
         SHARE,
     )
@@ -318,7 +316,9 @@ class Options(DataOptions, Subject):
         "Normalise over the samples of all ranks (sync), or of each alone (local) (resnet20, resnet56, wav, unet).",
         choices=NORMALISATIONS,
     )
-    data_dir: Path | None = option(DATA, None, "Folder or file, if the data are given by a name.", UTF8, resume=LOCAL)
+    data_dir: Path | None = option(
+        DATA, None, "Folder or file to read, if --data is a name such as mnist.", UTF8, resume=LOCAL
+    )
     augment: bool | None = option(DATA, None, "Shift and mirror the images at random in training.")
     batch: int | None = option(
         DATA, None, "Samples for each rank in each step.", POSITIVE, WHOLE, alias="--batch-size", keyword=True
@@ -374,7 +374,7 @@ class Options(DataOptions, Subject):
     freeze: tuple[str, ...] | None = option(
         OPTIMISATION,
         None,
-        "Parameters that do not learn: layers such as conv1, or patterns such as 'block[12]' or '*.bias'. A pattern "
+        "Parameters that are not trained: layers such as conv1, or patterns such as 'block[12]' or '*.bias'. A pattern "
         "that begins with ! makes an exception: '!fc2' freezes all but fc2.",
         UTF8,
         keyword=True,
@@ -530,6 +530,7 @@ class Options(DataOptions, Subject):
         "What --mesh auto has chosen. A run stores it, and keeps it as long as it suits the ranks and the options.",
         resume=FREE,
         keyword=True,
+        is_internal=True,
     )
     pipeline: str | None = option(
         PARALLELISM,
@@ -543,9 +544,9 @@ class Options(DataOptions, Subject):
     shard: str | None = option(
         PARALLELISM,
         None,
-        "What the ranks divide among them. optimiser: its state. gradients: its state and the gradients. parameters: "
-        "all three; they are gathered layer by layer when they are needed. On a mesh with shard, only the ranks of "
-        "a replica divide them, by default the parameters; on a pipeline, the optimiser. Else the default is none.",
+        "What the ranks divide among them, to save memory. optimiser: its state (ZeRO-1). gradients: these, too "
+        "(ZeRO-2). parameters: all three (ZeRO-3, FSDP). On a mesh with shard, only the ranks of a replica divide "
+        "them, and the default is parameters, or optimiser with a pipeline. Else the default is none.",
         choices=("none", *filter(None, SHARDED)),
         resume=DROPPED,
         keyword=True,
@@ -556,8 +557,8 @@ class Options(DataOptions, Subject):
         "How replicas learn from each other. By allreduce: sync, in each step; local and diloco, once in several. "
         "By gossip with neighbours: gossip, which also suits unequal data; the published dpsgd, sgp, tracking, d2, "
         "quasi_global and relaysum; and the asynchronous adpsgd. Also server, median, trimmed_mean, or a file with "
-        'your own. Parameters follow the name, such as "local(every=4)". '
-        "docs/guides/strategies.md says when to take which.",
+        "your own. fedavg means local, and choco means dpsgd with --compress. Parameters follow the name, such as "
+        '"local(every=4)". docs/guides/strategies.md says when to take which.',
         resume=FREE,
         keyword=True,
     )
@@ -566,7 +567,7 @@ class Options(DataOptions, Subject):
         None,
         "Graph of a gossip strategy, or of the outer steps of diloco: ring, torus, star, chain, exponential, "
         "one_peer_exponential, direct, random_regular(4), random_matching or base(2); or a file with edges, a matrix "
-        "or Python. See docs/guides/topologies.md. Default: the strategy's own.",
+        "or Python. See docs/guides/topologies.md. Default: depends on the strategy.",
         UTF8,
         resume=DROPPED,
         keyword=True,
@@ -582,7 +583,7 @@ class Options(DataOptions, Subject):
     slow: str | None = option(
         STRATEGY,
         None,
-        "Make ranks slower, to try what the others do then: 1:4.0 makes rank 1 take four times as long.",
+        "Slow some ranks down, to test a strategy with stragglers: 1:4.0 makes rank 1 take four times as long.",
         SLOW,
         resume=DROPPED,
         keyword=True,
@@ -590,8 +591,8 @@ class Options(DataOptions, Subject):
     weights: str = option(
         PARALLELISM,
         "own",
-        "own: every rank has a copy of the parameters. shared: the ranks of one node have one copy in memory that all "
-        "of them reach, and each updates a part of it; on several nodes, that needs a mesh with shard.",
+        "own: every rank has a copy of the parameters. shared: the ranks of one node have one copy in shared memory, "
+        "and each updates a part of it; on several nodes, that needs a mesh with shard.",
         choices=("own", "shared"),
         resume=DROPPED,
         keyword=True,
@@ -599,7 +600,7 @@ class Options(DataOptions, Subject):
     balance: bool | None = option(
         PARALLELISM,
         None,
-        "For unlike nodes: data parallel replicas take shares of each global batch by their measured speed. The result "
+        "For nodes of different speed: faster data parallel replicas take larger shares of each batch. The result "
         "stays the same, up to rounding.",
         resume=DROPPED,
         keyword=True,
@@ -622,15 +623,15 @@ class Options(DataOptions, Subject):
     reproducible_parts: int | None = option(
         PARALLELISM,
         None,
-        "The number of these parts: the most data parallel ranks that the run can use. Default: 8.",
+        "The number of parts for --reproducible: the most data parallel ranks that the run can use. Default: 8.",
         between(1, 65536),
         keyword=True,
     )
     algorithm: str = option(
         COMMUNICATION,
         "auto",
-        "Allreduce algorithm for the gradients: auto; ring, tree (binomial_tree), or another that `mpitrain prove "
-        "allreduce` lists; library (that of MPI, or of NCCL on GPUs); or a file with your own, such as my_ring.py or "
+        "Allreduce algorithm for the gradients: auto; ring, tree (binomial_tree), or another that `mpitrain "
+        "algorithms` lists; library (that of MPI, or of NCCL on GPUs); or a file with your own, such as my_ring.py or "
         "my_ring.py:my_allreduce. For gossip, see --strategy.",
         resume=DROPPED,
         keyword=True,
@@ -719,7 +720,7 @@ class Options(DataOptions, Subject):
     profile: bool = option(
         OUTPUT,
         False,
-        "Time five of the first steps by layer, with GFlop/s and kept memory: a table now, and in the report.",
+        "Time each layer in five of the first steps. Print a table with GFlop/s and memory, and add it to the report.",
         resume=ASKED_ANEW,
     )
     stall_warn: float = option(

@@ -15,6 +15,7 @@ from typing import Any, NoReturn, TypeVar
 
 import numpy as np
 
+from mpitrain.base.messages.log import logger
 from mpitrain.base.messages.spelling import named, spelled
 from mpitrain.base.process.assignments import parameters_of
 from mpitrain.base.process.ownership import is_ours
@@ -31,7 +32,7 @@ from mpitrain.parallel.footprint import unwrapped
 from mpitrain.parallel.mesh import Mesh
 from mpitrain.parallel.strategies.catalogue import STRATEGIES, compressor_named
 from mpitrain.training.batches import name_of
-from mpitrain.training.description.misplaced import VALUES, check_placed, remedy_for
+from mpitrain.training.description.misplaced import VALUES, check_placed, put_in_place, remedy_for
 from mpitrain.training.description.options import AUTO, OPTIONS, PARTS, Options
 from mpitrain.training.description.rules import check_ranges
 from mpitrain.training.description.run import Description
@@ -117,6 +118,10 @@ def translated(
     """
     refuse_torch_module(model)
     keywords = {name: native(value) for name, value in keywords.items()}
+    moved, notes = put_in_place(keywords, "program")
+    keywords |= moved
+    if notes and world.rank == 0:
+        logger.info("; ".join(notes))
     check_placed({name: value for name, value in keywords.items() if name in VALUES}, "program")
     _check_task_and_samples(task, samples, any(keywords.get(name) is not None for name in ("global_batch", "batch")))
     for _, layer in descendants(model):

@@ -12,7 +12,7 @@ import pytest
 import mpitrain
 from mpitrain.analysis.draw_gossip import mixing_of
 from mpitrain.analysis.shapes import places, torus_places
-from mpitrain.cli.draw import ONE_PARTNER, split_words
+from mpitrain.cli.arguments import ONE_PARTNER, split_words
 from mpitrain.collectives import binomial_tree, double_tree, one_peer_exponential, ring
 from mpitrain.interconnect import read
 from mpitrain.tools.pages.film import film
@@ -121,7 +121,7 @@ def test_the_word_gossip_means_the_graph_of_the_strategy():
         ("ring -o a.jpg", "--output a.jpg: expected a name that ends in .svg, .png or .pdf"),
         ("pipeline -o a.svg", "draw --output: expected no --html, and a collective"),
         ("ring --topology ring", "--topology ring: only a gossip has one"),
-        ("ring bcast", "draw ... bcast: expected the collective first, or after an algorithm, as in ring.bcast"),
+        ("ring bcast", "no algorithm 'ring' for bcast"),
         ("rign tree", "no algorithm 'rign' for allreduce: expected "),
         ("gossip ring -n 1025", "--ranks 1025: expected 1 to 1024"),
     ],
