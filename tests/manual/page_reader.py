@@ -81,6 +81,14 @@ def shell(command, folder, may_fail=False, **variables):
     return done.stdout
 
 
+def put_on_path(folder, **scripts):
+    """Write shell scripts by their names into a folder. Return a PATH on which they come first."""
+    for name, line in scripts.items():
+        (folder / name).write_text(f"#!/bin/sh\n{line}\n")
+        (folder / name).chmod(0o755)
+    return f"{folder}:{environment()['PATH']}"
+
+
 def provide(step, folder):
     """Write the inputs that a step names, and the file that it saves."""
     if not (folder / "examples").exists():

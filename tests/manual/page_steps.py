@@ -32,15 +32,6 @@ class Step(NamedTuple):
     output: str = ""
     file: str = ""
 
-    @property
-    def makes(self):
-        """The files and folders that the step writes, as far as it names them."""
-        named = re.findall(r"(?:--folder|-o|--out|--output) (\S+)", self.text) if self.kind == "command" else []
-        return [name.rstrip("/") for name in (*named, self.file) if name]
-
-    def uses(self, other):
-        return any(name in self.text for name in other.makes)
-
 
 def steps_of(page):
     steps = []
@@ -67,42 +58,32 @@ def commands_in(block):
 
 
 SUITE_OF_PAGE = {
+    "install": "dist",
     "bring-your-pytorch-training": "torch",
     "fine-tune-a-pretrained-model": "published",
     "train-on-gpus": "cuda",
 }
-SUITE_OF_WORDS = {
-    r"^(pip|python3? -m venv|source|module|MPICC=|make (?!-C))|llama\.cpp|PBS_": "by hand",
-    r"benchmarks/": "benchmarks",
-    r"\bkeras\b|\bjax\b|optuna": "frameworks",
-    r"--model [\w-]+/\w|pretrained\(\"[\w-]+/\w": "published",
-    r"import torch|from (torch|transformers|peft)|--torch|safetensors\.torch": "torch",
-    r"\bcuda\b|cupy": "cuda",
-    r"^(sbatch|srun)|--hosts": "slurm",
-    r"^make -C|rod_": "coupling",
-}
-"""The suite that can run a step with these words: the first that fits. All other steps belong to the suite `docs`."""
+SUITE_OF_WORDS = {"benchmarks/": "benchmarks", "--hosts": "slurm"}
 
 
 def suites_of(page):
-    """Return the suite of each step. A step that uses a file needs what the maker of that file needs."""
-    steps, suites = steps_of(page), []
-    for step in steps:
-        own = (suite for words, suite in SUITE_OF_WORDS.items() if re.search(words, step.text))
-        of_makers = (suite for other, suite in zip(steps, suites, strict=False) if step.uses(other) and suite != "docs")
-        suites.append(next(own, None) or next(of_makers, None) or SUITE_OF_PAGE.get(page, "docs"))
-    return suites
+    """Return the suite that can run each step of a page: by its words, or by the page; else `docs`."""
+    usual = SUITE_OF_PAGE.get(page, "docs")
+    return [
+        next((suite for words, suite in SUITE_OF_WORDS.items() if words in step.text), usual) for step in steps_of(page)
+    ]
 
 
 def steps_for(page, suite):
-    """Return the steps of a page that belong to a suite, and the earlier ones that write what these use."""
-    chosen = []
-    for step, own in reversed([*zip(steps_of(page), suites_of(page), strict=True)]):
-        if own == suite or any(later.uses(step) for later in chosen):
-            chosen.insert(0, step)
-    return chosen
+    """Return the steps of a page that belong to a suite."""
+    return [step for step, own in zip(steps_of(page), suites_of(page), strict=True) if own == suite]
 
 
 def pages_of(suite):
     """Return the pages with something to run in this suite."""
-    return [page for page in PAGES if any(step.kind != "file" for step in steps_for(page, suite))]
+    return [page for page in PAGES if steps_for(page, suite)]
+
+
+def commands_of(suite):
+    """Return the commands of all pages that belong to a suite."""
+    return [step.text for page in PAGES for step in steps_for(page, suite) if step.kind == "command"]
