@@ -32,11 +32,14 @@ def simulate(generator):
 
 
 def write(path, states):
-    """Write one simulation. mpitrain reads the names, the units and the coordinates."""
+    """Write one simulation. mpitrain reads the names, the units and the coordinates.
+
+    The times have no date: files with the same dates count as an ensemble, whose last dates are held out.
+    """
     centres = (np.arange(CELLS) + 0.5) * DX
     coordinates = {"time": np.arange(OUTPUTS) * STEPS_BETWEEN * DT / 60, "y": centres, "x": centres}
     with netCDF4.Dataset(path, "w") as file:
-        for (name, values), unit in zip(coordinates.items(), ("minutes since 2000-01-01", "m", "m"), strict=True):
+        for (name, values), unit in zip(coordinates.items(), ("minutes", "m", "m"), strict=True):
             file.createDimension(name, len(values))
             variable = file.createVariable(name, "f8", (name,))
             variable[:], variable.units = values, unit
