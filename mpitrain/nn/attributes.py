@@ -20,7 +20,9 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterator, Mapping, MutableMapping
 from contextlib import suppress
 from datetime import date, datetime, timedelta
+from decimal import Decimal
 from enum import Enum
+from fractions import Fraction
 from functools import cache
 from hashlib import blake2b
 from itertools import chain
@@ -33,6 +35,7 @@ import numpy as np
 
 from mpitrain.base.array import namespace, to_host
 from mpitrain.base.files.tensor_files import dtype_named
+from mpitrain.base.messages.secrets import without_secrets
 from mpitrain.base.process.ownership import Owner, is_ours, owner_of, package_of
 from mpitrain.nn.layer import Layer
 from mpitrain.ops.tape.traced import Traced, constant
@@ -48,6 +51,8 @@ FACTORIES: dict[str, Any] = {"int": int, "float": float, "list": list, "dict": d
 
 AS_TEXT: dict[type, tuple[Any, Any]] = {
     complex: (repr, complex),
+    Fraction: (str, Fraction),
+    Decimal: (str, Decimal),
     bytes: (bytes.hex, bytes.fromhex),
     PosixPath: (str, PosixPath),
     date: (date.isoformat, date.fromisoformat),
@@ -107,6 +112,27 @@ def _without_places(tree: Any) -> Any:
         return tree
     omitted = ("in_place", "on_device", "traced") if tree.get("kind") == "array" else ()
     return {key: _without_places(one) for key, one in tree.items() if key not in omitted}
+
+
+def public_tree(tree: Any, name: str, in_lists: bool = True) -> Any:
+    """Return the tree of a value of this `name`, in which each text with a secret is left to the program.
+
+    Unless `in_lists`, the texts in a list stay: a model may have learnt ids that look like passwords.
+    """
+    if isinstance(tree, str) and without_secrets(tree, name) != tree:
+        return {"kind": "foreign", "class": "str", "module": "builtins"}
+    if not isinstance(tree, dict):
+        return tree
+    parts: dict[str, Any] = {}
+    if "attributes" in tree:
+        parts["attributes"] = {key: public_tree(one, key, in_lists) for key, one in tree["attributes"].items()}
+    if tree["kind"] == "dict":
+        items = tree["items"]
+        parts["items"] = [[key, public_tree(one, key if type(key) is str else "", in_lists)] for key, one in items]
+    elif "items" in tree:
+        items = tree["items"]
+        parts["items"] = [public_tree(one, name, in_lists) if in_lists or type(one) is dict else one for one in items]
+    return tree | parts
 
 
 def digest_of(value: Any) -> str:
@@ -252,7 +278,8 @@ class Encoder:
             tree["longest"] = value.maxlen
         if isinstance(value, defaultdict):
             tree["default"] = getattr(value.default_factory, "__qualname__", "")
-        if attributes := attributes_of(value):
+        omitted = not_stored_by(value) if hasattr(type(value), "not_stored") else ()
+        if attributes := {key: one for key, one in attributes_of(value).items() if key not in omitted}:
             tree["attributes"] = {key: self._tree(f"{name}.{key}", one) for key, one in attributes.items()}
         return tree
 
@@ -348,8 +375,10 @@ class Contents:
 
 def attributes_of(value: Any) -> dict[str, Any]:
     """Return the attributes of an object, also those in slots."""
-    slots = () if isinstance(value, CONTAINERS) else getattr(type(value), "__slots__", ())
-    names = [name for name in slots if not name.startswith("__") and hasattr(value, name)]
+    has_slots = hasattr(type(value), "__slots__") and not isinstance(value, CONTAINERS)
+    slots = [vars(base).get("__slots__", ()) for base in type(value).__mro__] if has_slots else []
+    every = chain.from_iterable([one] if isinstance(one, str) else one for one in slots)
+    names = [name for name in every if not name.startswith("__") and hasattr(value, name)]
     return {**getattr(value, "__dict__", {}), **{name: getattr(value, name) for name in names}}
 
 
@@ -536,6 +565,10 @@ class Attributes:
                 return now
         self._large.pop(path, None)
         return None
+
+    def omits(self, name: str) -> bool:
+        """Return whether a name is no state."""
+        return name in self._omitted
 
     def names(self) -> list[str]:
         """Return the names that have a value now."""

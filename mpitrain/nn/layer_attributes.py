@@ -16,7 +16,7 @@ import numpy as np
 from mpitrain.base.files import parsing
 from mpitrain.base.process.ownership import is_ours, package_of
 from mpitrain.errors import UsageError
-from mpitrain.nn.attributes import MISSING, Decoder, Encoded, Encoder, not_stored_by
+from mpitrain.nn.attributes import MISSING, Decoder, Encoded, Encoder, not_stored_by, public_tree
 from mpitrain.nn.container import Wrapper, joined
 from mpitrain.nn.layer import Layer
 
@@ -87,7 +87,8 @@ def as_weights(path: str, attributes: Mapping[str, Stored], taken: Collection[st
             while joined(path, keys[key]) in taken or joined(path, keys[key]) in found:
                 keys[key] += "'"
             found[joined(path, keys[key])] = array
-        index[name] = {"tree": value.tree, "arrays": keys, "constant": is_constant, "own_values": own_values}
+        tree = public_tree(value.tree, name, in_lists=False)
+        index[name] = {"tree": tree, "arrays": keys, "constant": is_constant, "own_values": own_values}
     return found | {joined(path, INDEX): np.frombuffer(json.dumps(index).encode(), np.uint8)} if index else {}
 
 

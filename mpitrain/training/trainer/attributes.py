@@ -21,7 +21,7 @@ import numpy as np
 
 from mpitrain.base.process.ownership import package_of
 from mpitrain.engines.agreement import agreed, differs, text_of
-from mpitrain.nn.attributes import MISSING, Attributes, Decoder, Encoded, digest_of
+from mpitrain.nn.attributes import MISSING, Attributes, Decoder, Encoded, digest_of, public_tree
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layer_attributes import (
     CHANGING,
@@ -316,7 +316,8 @@ class LayerAttributes:
                 path, _, name = key.rpartition("/")
                 has_changed = one.digest() != self._watches[path].first.get(name) if key not in common else False
                 if key in differing or one.generators or has_changed or (key in common and common[key].own_values):
-                    own[key] = self._whole(key) if key in common else one
+                    value = self._whole(key) if key in common else one
+                    own[key] = value._replace(tree=public_tree(value.tree, name, in_lists=False))
             state = stored_by_rank(self._mesh, LAYERS, own, self._starts())
         return state | {f"{LAYERS}/{name}": one for name, one in weights.items() if self._mesh.world.rank == 0}
 
