@@ -1,12 +1,22 @@
 """Keep the contract of `Optimiser` for the program's optimisers, where a slip would train wrongly in silence."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from typing import Any
 
-from mpitrain.base.array import Array, namespace
+import numpy as np
+
+from mpitrain.base.array import Array, namespace, to_host
+from mpitrain.base.process.global_generators import seeded
 from mpitrain.errors import UsageError
+from mpitrain.nn.program_state import reachable, state_put_back
 from mpitrain.ops.cast import cast
 from mpitrain.optim.optimiser import Optimiser
+from mpitrain.parallel.mesh import Mesh
+from mpitrain.world import World
+
+HALF, STEPS, RATE = 32, 8, 0.1
+"""A trial of an optimiser has twice so many values, and takes so many steps at this rate."""
 
 
 def optimisers_in(made: Any, seen: set[int] | None = None) -> Iterator[Optimiser]:
@@ -49,6 +59,52 @@ def serve(built_in: Any, arguments: Mapping[str, Any], values: Array, name: str)
             f"{name}: its {type(built_in).__name__} is made without {' and '.join(lacking)}, expected a constructor or "
             f"function that takes these keywords by name, and passes them on"
         )
+
+
+class SeededSteps:
+    """Tries new optimisers of a program's `making` on a seeded vector, with the type and device of `like`.
+
+    `weights` are the lengths of the parameters in that vector; None if the optimiser is not told of any.
+    """
+
+    def __init__(self, making: Callable[..., Optimiser], like: Array, weights: int | None):
+        self._making, self._xp, self._dtype = making, namespace(like), like.dtype
+        self._options = {}
+        if weights is not None:
+            self._options["weights"] = [slice(start, start + weights) for start in range(0, 2 * HALF, weights)]
+
+    def __call__(self, factor: float = 1.0) -> np.ndarray | None:
+        """Return how far the first half of the values moves, if the other half and its gradients have this `factor`.
+
+        None if the optimiser fails, communicates, or draws numbers without a seed.
+        """
+        if any(isinstance(one, World | Mesh) or hasattr(type(one), "Get_size") for one in reachable(self._making)):
+            return None
+        with suppress(Exception), np.errstate(all="ignore"):  # it may need the sizes of the real model
+            moves = self._moves(factor)
+            return moves if np.array_equal(moves, self._moves(factor)) else None
+        return None
+
+    def _moves(self, factor: float) -> np.ndarray:
+        numbers = np.random.RandomState(0).standard_normal((1 + STEPS, 2 * HALF)).astype(self._dtype)
+        numbers[:, HALF:] *= factor
+        values, *gradients = (self._xp.asarray(row.copy()) for row in numbers)
+        with state_put_back(self._making), seeded((0,)):
+            optimiser = self._making(values, **self._options)
+            for gradient in gradients:
+                optimiser.step(gradient, RATE, 1.0, None)
+        return np.asarray((to_host(values) - numbers[0])[:HALF] / RATE)
+
+    def refuse_coupling(self, name: str) -> None:
+        """Raise `UsageError` if the step of a value depends on values that another rank would have."""
+        moves, others = self(), self(-7.0)
+        if moves is not None and others is not None and not np.allclose(moves, others, rtol=1e-4, atol=1e-6):
+            raise UsageError(
+                f"{name}: its step of one value depends on other values, as by a norm, but each rank has only a part "
+                f"of them: expected a step of each value alone; sum over shards and tensor ranks by an argument "
+                f"`reduce` of its constructor, or train without shard, pipeline, tensor and expert ranks",
+                agreed=True,
+            )
 
 
 class CustomSteps:

@@ -31,7 +31,7 @@ from mpitrain.parallel.attributes import CustomAttributes, holder_of_optimiser
 from mpitrain.parallel.copies import Copies
 from mpitrain.parallel.idle import IdleParameters
 from mpitrain.parallel.matrix_owners import MatrixOwners
-from mpitrain.parallel.optimiser_checks import CustomSteps, optimisers_in, serve
+from mpitrain.parallel.optimiser_checks import HALF, CustomSteps, SeededSteps, optimisers_in, serve
 from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.pieces import Shard
 from mpitrain.parallel.products import sum_products
@@ -123,12 +123,27 @@ class Update:
         if self._parts and not is_ours(type(self.plain)):
             self._custom = CustomSteps([part.optimiser for part in self._parts], values)
             self.attributes = CustomAttributes([holder_of_optimiser(one, span) for span, _, one in self._parts], values)
+        self.seeded_steps = self._tried(optimiser, decays)
         self.idle: IdleParameters | None = None
         self.average = Average(values, average) if average else None
         self.loss_scale = LossScale() if scaled else None
         self.skipped = 0
         self.norm: float | None = None  # of the last gradient
         self.copies: Copies | None = None  # whose gradients may differ after the exchange; a trainer sets it
+
+    def _tried(self, optimiser: Callable[..., Optimiser], decays: str) -> SeededSteps | None:
+        """Return the trial of a custom optimiser without needs. Refuse one that would need other ranks' values."""
+        needs = self._needs
+        has_needs = needs.norms or needs.whole_matrices or needs.owned_matrices or self.repeats_passes
+        if is_ours(type(self.plain)) or has_needs:
+            return None
+        has_weights = needs.weights and decays == "weights"
+        cuts_parameters = (self.part is not None and self.world.size > 1) or self.group is not None
+        if cuts_parameters or self.within is not None:
+            length = 2 * HALF if cuts_parameters else HALF
+            steps = SeededSteps(optimiser, self._values, length if has_weights else None)
+            steps.refuse_coupling(type(self.plain).__name__)
+        return SeededSteps(optimiser, self._values, HALF if has_weights else None)
 
     def _own(self, span: slice, start: int = 0) -> slice:
         """Return where this rank's share of a range of the layout lies in its values, counted from `start`."""

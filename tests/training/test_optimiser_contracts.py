@@ -50,6 +50,38 @@ def trained(ranks, optimiser, folder=None, steps=6, **options):
     return virtual.run(program, ranks).results[0]
 
 
+# Ranks that divide the values, and edits.
+
+
+class Normalised(optim.Optimiser):
+    def step(self, gradients, lr, scale=1.0, copy=None):
+        self.values -= lr * gradients / np.linalg.norm(gradients)
+
+
+class Signed(optim.Optimiser):
+    def step(self, gradients, lr, scale=1.0, copy=None):
+        self.values -= lr * np.sign(gradients)
+
+
+@pytest.mark.parametrize("options", [{"shard": "optimiser"}, {"mesh": "pipeline=2"}])
+def test_an_optimiser_that_takes_a_norm_of_a_part_is_refused(options):
+    def program(world):
+        with pytest.raises(UsageError, match="Normalised: its step of one value depends on other values"):
+            trainer_of(world, Normalised, **options)
+        trainer_of(world, Signed, **options)
+        trainer_of(world, Normalised)
+
+    virtual.run(program, 2)
+
+
+@pytest.mark.thorough
+def test_an_ended_run_is_not_the_result_of_an_edited_optimiser(tmp_path):
+    for _ in range(2):
+        trained(1, type("Custom", (Signed,), {}), tmp_path, steps=2)
+    with pytest.raises(UsageError, match="the optimiser takes other steps"):
+        trained(1, type("Custom", (Normalised,), {}), tmp_path, steps=2)
+
+
 # The scale.
 
 

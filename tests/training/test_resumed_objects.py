@@ -1,15 +1,18 @@
 """A resume gives callbacks, losses, schedules and samples what the training has changed, and does them no harm."""
 
+import array
+import itertools
 import sqlite3
 import time
 from argparse import Namespace
 from concurrent.futures import Future
 from datetime import datetime
+from fractions import Fraction
 
 import numpy as np
 import pytest
 
-from mpitrain import Trainer, UsageError, fit, nn, virtual
+from mpitrain import Learner, StepTrainer, Trainer, UsageError, fit, load, nn, virtual
 from mpitrain.callbacks import Callback
 from mpitrain.data import Features, from_dataset
 from mpitrain.engines.solo import SoloWorld
@@ -48,13 +51,15 @@ def resumed(folder, make):
 
 
 @pytest.mark.parametrize("clock", [time.time, time.monotonic, datetime.now, lambda: time.time() + HOUR])
-def test_a_time_that_is_set_once_is_set_again(tmp_path, clock):
+def test_a_time_that_is_set_once_is_set_again_and_the_counter_goes_on(tmp_path, clock):
     def step(self, run):
         if self.count == 1:
-            self._began = readings[run.step] = clock()
+            self._began = clock()
 
-    readings = {}
-    assert resumed(tmp_path, lambda epochs: Doing(step, _began=None))._began is readings[4]
+    train(tmp_path, 1, Doing(step, _began=None))
+    between = clock()
+    train(tmp_path, 2, callback := Doing(step, _began=None))
+    assert between < callback._began and callback.count == 6
 
 
 def test_a_counter_and_a_first_loss_go_on_beside_a_time_and_a_cursor(tmp_path):
@@ -89,17 +94,91 @@ def test_edited_settings_and_sizes_stay_beside_what_goes_on(tmp_path):
     assert callback.grown.tolist() == [1, 2, 3, 4, 5, 6]
 
 
-@pytest.mark.parametrize(("not_stored", "count"), [((), 3), (("futures",), 6)])
-def test_a_callback_begins_anew_on_all_ranks_if_one_has_what_cannot_be_stored(tmp_path, not_stored, count):
+def test_a_resume_is_refused_on_all_ranks_if_one_has_lost_something_unless_that_is_not_stored(tmp_path):
     def step(self, run):
         self.futures += [Future()] * run.world.rank
 
     def main(world):
-        for epochs in (1, 2):
-            train(tmp_path, epochs, callback := Doing(step, futures=[], not_stored=not_stored), world)
+        train(tmp_path, 1, Doing(step, futures=[]), world)
+        with pytest.raises(UsageError, match=r"callback Doing cannot go on .* not_stored = \('futures',\)"):
+            train(tmp_path, 2, Doing(step, futures=[]), world)
+        train(tmp_path, 2, callback := Doing(step, futures=[], not_stored=("futures",)), world)
         return callback.count, len(callback.futures)
 
-    assert list(virtual.run(main, ranks=2).results) == [(count, 0), (count, 3)]
+    assert list(virtual.run(main, ranks=2).results) == [(6, 0), (6, 3)]
+
+
+@pytest.mark.thorough
+def test_a_callback_that_has_only_opened_something_opens_it_again(tmp_path):
+    class Opening(Callback):
+        future = None
+
+        def after_step(self, run, step):
+            self.future = self.future or Future()
+
+    assert resumed(tmp_path, lambda epochs: Opening()).future is not None
+
+
+@pytest.mark.thorough
+def test_a_variable_does_not_keep_a_callback_from_opening_again(tmp_path):
+    def make(epochs):
+        def step(self, run):
+            nonlocal calls, future
+            calls += 1
+            future = Future() if calls == 1 else future
+            future.done()
+
+        calls, future = 0, None
+        return Doing(step)
+
+    assert resumed(tmp_path, make).count == 6
+
+
+class Counter:
+    __slots__ = ("steps",)
+
+
+class Counters(Counter):
+    __slots__ = ("epochs",)
+
+
+@pytest.mark.thorough
+def test_a_callback_gets_back_its_second_model_its_class_and_what_it_has_deleted(tmp_path):
+    def make(epochs):
+        class Keeping(Callback):
+            history = []  # noqa: RUF012
+
+            def after_step(self, run, step):
+                self.second.values["bias"] += 1
+                self.share += Fraction(1, 3)
+                self.counters.steps += 1
+                self.history.append(hasattr(self, "warm"))
+                if run.step == 2:
+                    del self.warm
+
+        callback = Keeping()
+        vars(callback).update(second=nn.Linear(3, 1), share=Fraction(0), counters=Counters(), warm=True)
+        nn.load_weights(callback.second, {name: 0 * one for name, one in weights.items()})
+        callback.counters.steps = 0
+        return callback
+
+    nn.init_weights(layer := nn.Linear(3, 1))
+    weights = dict(layer.values)
+    callback = resumed(tmp_path, make)
+    assert (callback.second.values["bias"].item(), callback.share, callback.counters.steps) == (6, 2, 6)
+    assert callback.history == [True, True, False, False, False, False]
+
+
+@pytest.mark.thorough
+def test_callbacks_of_one_class_keep_their_states_if_one_goes(tmp_path):
+    def add(self, run):
+        self.total += self.by
+
+    for epochs, amounts in ((1, (1, 100)), (2, (100,))):
+        callbacks = [Doing(add, by=by, total=0) for by in amounts]
+        trainer = Trainer(SoloWorld(), nn.Linear(3, 1), NUMBERS, SAMPLES, lr=0.05, global_batch=8, epochs=epochs)
+        fit(trainer, tmp_path, callbacks=callbacks, progress="none")
+    assert callbacks[0].total == 600
 
 
 def test_a_flag_does_not_keep_on_start_from_opening_again(tmp_path):
@@ -159,7 +238,48 @@ def with_a_namespace():
     return {"model": model, "callback": Doing(lambda self, run: setattr(model.settings, "heat", 1 + run.step / 9))}
 
 
+class Noise:
+    def __init__(self):
+        self.generator, self.mode = np.random.default_rng(0), "weak"
+
+    def __call__(self, x):
+        return x + self.generator.normal(0, 0.1 if self.mode == "weak" else 1, 3).astype(np.float32)
+
+
+class Augmented(Scaled):
+    def __init__(self):
+        self.transforms = [Noise()]
+
+    def __getitem__(self, at):
+        return self.transforms[0](POINTS[at]), POINTS[at, :1]
+
+
+def with_augmentation():
+    data = Augmented()
+    callback = Doing(lambda self, run: run.step == 2 and setattr(data.transforms[0], "mode", "strong"))
+    return {"samples": from_dataset(data, Scaled()), "callback": callback}
+
+
+def with_variables():
+    class Config:
+        heat = 1.0
+
+    class Heated(Tempered):
+        def __call__(self, x):
+            return self.linear(x) / Config.heat
+
+    def step(self, run):
+        nonlocal waited
+        waited += 1
+        Config.heat *= 1.5 if waited % 2 else 1
+
+    waited = 0
+    return {"model": Heated(), "callback": Doing(step)}
+
+
 PROGRAMS = {
+    "augmentation": with_augmentation,
+    "variables": with_variables,
     "loss": lambda: {"task": Task.from_function(WarmLoss())},
     "schedule": lambda: {"lr": Decay()},
     "samples": with_samples,
@@ -176,6 +296,105 @@ def test_a_resumed_run_equals_an_unbroken_one(tmp_path, name, ranks):
     for epochs in (1, 2, 3):
         broken = values(tmp_path / "broken", epochs)
     np.testing.assert_equal(broken, values(tmp_path / "whole", 3))
+
+
+@pytest.mark.thorough
+def test_a_custom_step_resumes_with_its_variables_and_generators(tmp_path):
+    def values(folder, epochs):
+        learner = Learner(nn.Linear(3, 1), "sgd", lr=0.05)
+        generator, pool, factor = np.random.default_rng(0), [], 1.0
+
+        def step(batch):
+            nonlocal factor
+            pool.append(batch.inputs.copy())
+            x = pool[generator.integers(len(pool))]
+            factor *= 0.9
+            learner.learn(lambda: factor * ((learner(x) - x[:, :1]) ** 2).sum(axis=1))
+
+        trainer = StepTrainer(SoloWorld(), {"net": learner}, step, SAMPLES, global_batch=8, epochs=epochs)
+        fit(trainer, folder, progress="none")
+        return dict(trainer.weights())
+
+    values(tmp_path / "broken", 1)
+    np.testing.assert_equal(values(tmp_path / "broken", 2), values(tmp_path / "whole", 2))
+
+
+def with_an_iterator():
+    rates = itertools.cycle([0.01, 0.1])
+    return {"lr": lambda step, steps: next(rates)}
+
+
+def with_a_table():
+    return {"callback": Doing(lambda self, run: self.table.append(1), table=array.array("d"))}
+
+
+def with_a_list_in_the_model():
+    class Listed(Tempered):
+        def __call__(self, x):
+            return self.linear(x) / len(marks)
+
+    marks = [0]
+    return {"model": Listed(), "callback": Doing(lambda self, run: marks.append(0))}
+
+
+def with_other_samples():
+    other = Features("points", None, -POINTS[6:], POINTS[6:, :1], POINTS[:6], POINTS[:6, :1])
+    return {"callback": Doing(lambda self, run: run.step == 1 and run.trainer.use(other))}
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("make", "message"),
+    [
+        (with_an_iterator, "no checkpoint can store its rates"),
+        (with_a_table, "no checkpoint can store its table"),
+        (with_a_list_in_the_model, "had changed the model in a way that no checkpoint stores"),
+        (with_other_samples, "had changed the samples in a way that no checkpoint stores"),
+    ],
+)
+def test_a_resume_that_has_lost_a_change_is_refused(tmp_path, make, message):
+    train(tmp_path, 1, **make())
+    with pytest.raises(UsageError, match=message):
+        train(tmp_path, 2, **make())
+
+
+@pytest.mark.thorough
+def test_data_that_on_start_loads_again_resume_and_data_that_grow_are_refused(tmp_path):
+    class Loaded(Scaled):
+        def __init__(self):
+            self.points = POINTS[:24]
+
+        def __len__(self):
+            return len(self.points)
+
+        def __getitem__(self, at):
+            return self.points[at], POINTS[at, :1]
+
+    def values(folder, epochs, count=24, at_start=True):
+        def reload(self, run):
+            data.points = POINTS[: count if run.step else 24] * np.float32(1 + run.step // 3)
+
+        data = Loaded()
+        return train(folder, epochs, Doing(reload, at_start and reload), samples=from_dataset(data, Scaled()))
+
+    values(tmp_path / "broken", 1)
+    with pytest.raises(UsageError, match="make that change again in a callback's on_start"):
+        values(tmp_path / "broken", 2, at_start=False)
+    np.testing.assert_equal(values(tmp_path / "broken", 2), values(tmp_path / "whole", 2))
+    with pytest.raises(UsageError, match="dataset has 30 samples now, expected the 24"):
+        values(tmp_path / "grown", 1, count=30)
+
+
+def test_a_token_beside_the_state_of_a_module_is_in_no_file(tmp_path):
+    def build():
+        model = Tempered()
+        model.settings.hf_token = "hf_0123456789"
+        return model
+
+    model = build()
+    train(tmp_path, 1, Doing(lambda self, run: setattr(model.settings, "heat", 2.0)), model=model)
+    assert not any(b"hf_0123" in file.read_bytes() for file in tmp_path.rglob("*") if file.is_file())
+    assert load(tmp_path, build()).settings == model.settings
 
 
 def test_a_callback_may_not_replace_a_function_of_a_module_unless_that_is_not_stored(tmp_path):

@@ -1,22 +1,25 @@
 """What a program changes beside its model while it trains. A checkpoint has each rank's, and a resume gives it back.
 
     callback NAME/ATTRIBUTE    of a callback without a `state` of its own: an attribute that the steps have changed
-    function NAME/VARIABLE     likewise of a loss or a schedule (kept_attributes.py)
+    function NAME/VARIABLE     likewise of a loss, a schedule or a custom step (kept_attributes.py)
     started PATH/ATTRIBUTE     one of either kind that only `on_start` has changed
     form PATH/ATTRIBUTE        what the program had made of one, before the training changed it
-    opens/PATH, anew/PATH      `on_start`, or a step, has made something there that cannot be stored
-    samples/ATTRIBUTE          a number that a callback has set (set_by_callbacks.py)
+    opens/PATH                 `on_start` has made something there that cannot be stored
+    lost PATH/ATTRIBUTE        a step has done so
+    time PATH/ATTRIBUTE        a step has read a clock; `model ...`: changed a model; `deleted ...`: deleted it
+    set PATH/NAME              a setting that a callback has changed elsewhere (set_by_callbacks.py)
     state/NAME                 what a callback's `state` returns, where that is not rank 0's
     stream FUNCTION/VARIABLE   of a `Stream` (stream_state.py)
     generators/NAME            the global generators, if something has drawn from them
+    drawn/NAME                 likewise the generators of the samples, and those in variables
 
 On another mesh, a generator that was a rank's own gets a new seed, since no rank may draw the numbers of another.
 """
 
-import json
 import pickle
 import random
 import sys
+from collections import deque
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
@@ -24,14 +27,15 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.base.messages.log import logger
 from mpitrain.base.process.global_generators import BORROWED
 from mpitrain.base.process.ownership import Owner, is_ours, owner_of, package_of
-from mpitrain.data.samples.adapters import Stream
-from mpitrain.engines.agreement import agreed, first_text
+from mpitrain.data.samples.adapters import DatasetSamples, Stream
+from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
 from mpitrain.models.function_loss import FunctionLoss
 from mpitrain.nn.attributes import Attributes, Decoder, Encoded, Encoder, digest_of, not_stored_by
+from mpitrain.nn.container import descendants
+from mpitrain.nn.layer_attributes import holders_in
 from mpitrain.training.loop.callbacks import Callback
 from mpitrain.training.loop.hooks import Hooks
 from mpitrain.training.loop.kept_attributes import KeptAttributes
@@ -44,9 +48,7 @@ from mpitrain.training.trainer.base import BaseTrainer
 
 FIRST_BATCH = "first batch/checksum"
 
-BEGINS_ANEW = (
-    "%s begins anew, since no checkpoint can store its %s; name that in not_stored to get back its other attributes"
-)
+MUTABLE = (list, dict, set, deque, np.ndarray)
 
 
 class CarriedState:
@@ -54,21 +56,26 @@ class CarriedState:
 
     def __init__(self, trainer: BaseTrainer, hooks: Hooks):
         self._trainer, self._hooks, self._saved = trainer, hooks, RankState({})
-        self._watches = {
-            f"callback {name}": Attributes(vars(one), not_stored_by(one), package_of(type(one)))
-            for name, one in hooks.by_name.items()
-            if not is_ours(type(one)) and (is_ours(one.state) or is_ours(one.load_state))
-        }
-        self._watches |= _watches_of_functions(trainer)
-        self._kept = {path: KeptAttributes(watch) for path, watch in self._watches.items()}
-        self._set = SetByCallbacks(trainer.samples)
+        self._watches = _watches_of_callbacks(hooks.by_name)
+        models = [model for one in trainer._learners.values() for model in (one.model, one.given.model)]
+        trained = {id(layer) for model in models for _, layer in descendants(model)}
+        self._kept = {path: KeptAttributes(watch, trained) for path, watch in self._watches.items()}
+        functions = _functions_of(trainer)
+        for name, function in functions.items():
+            watches = watches_of(function, f"function {name}", Callback)
+            self._watches |= watches
+            self._kept |= {path: KeptAttributes(watch) for path, watch in watches.items()}
+        layers = {f"model {path}": one for path, one in holders_in(trainer.model).items()}
+        self._set = SetByCallbacks(trainer.samples, hooks.by_name | functions | layers)
         hooks.around = partial(_during, self._kept, self._set)  # no method: a cycle would hold the trainer
         self._stream = StreamState(trainer.batches) if isinstance(trainer.samples, Stream) else None
         if self._stream is not None:
             self._watches |= {f"stream {name}": one for name, one in self._stream.watches.items()}
         with BORROWED:
             self._watches["generators"] = Attributes(_global_generators())
+            self._watches["drawn"] = Attributes(self._set.generators)
         self._has_started = False
+        self._batches, self._size = trainer.batches, _size_of(trainer.samples)
         self._steps, self._foreign = 0, dict[str, list[Any]]()
 
     def _starts(self) -> dict[str, str]:
@@ -84,7 +91,7 @@ class CarriedState:
         elsewhere = list(entries)
         if self._stream is not None and self._stream.first is not None:
             entries[FIRST_BATCH] = Encoder().encode("", self._stream.first)
-        entries |= {f"samples/{name}": Encoder().encode(name, one) for name, one in self._set.stored().items()}
+        entries |= {f"set {key}": Encoder().encode("", one) for key, one in self._set.stored().items()}
         entries |= self._kept_entries()
         with BORROWED:
             for path in (path for path in self._watches if path not in self._kept):
@@ -93,13 +100,15 @@ class CarriedState:
         return stored_by_rank(self._trainer.mesh, PROGRAM, entries, self._starts(), elsewhere)
 
     def _kept_entries(self) -> dict[str, Encoded]:
-        """Return the entries of the callbacks and functions. One begins anew on all ranks if on any. Collective."""
-        anew = {path: name for path, kept in self._kept.items() if (name := kept.lacking())}
-        if self._hooks.has_custom_code:
-            anew |= json.loads(first_text(self._trainer.world, json.dumps(anew) if anew else "") or "{}")
-        entries = {f"anew/{path}": Encoded(name, {}, {}) for path, name in anew.items()}
+        """Return the entries of the callbacks and functions."""
+        entries = dict[str, Encoded]()
         for path, kept in self._kept.items():
-            by_steps, by_start = ({}, {}) if path in anew else kept.changed()
+            by_steps, by_start = kept.changed()
+            has_progress = any(_has_values(one.tree) for one in by_steps.values())
+            entries |= {f"lost {path}/{name}": Encoded(True, {}, {}) for name in kept.lost(has_progress)}
+            entries |= {f"deleted {path}/{name}": Encoded(True, {}, {}) for name in kept.deleted()}
+            entries |= {f"time {path}/{name}": one for name, one in kept.times().items()}
+            entries |= {f"model {path}/{name}": one for name, one in kept.models().items()}
             entries |= {f"{path}/{name}": one for name, one in by_steps.items()}
             entries |= {f"form {path}/{name}": Encoded(kept.forms.get(name), {}, {}) for name in by_steps}
             entries |= {f"started {path}/{name}": one for name, one in by_start.items()}
@@ -108,17 +117,40 @@ class CarriedState:
 
     def load(self, saved: SavedState) -> dict[str, Any]:
         """Continue from a checkpoint. Return those states of callbacks that are not rank 0's, by name. Collective."""
-        self._saved = own = read_by_rank(self._trainer.mesh, PROGRAM, saved, self._starts())
+        own = read_by_rank(self._trainer.mesh, PROGRAM, saved, self._starts())
+        anew = {key.removeprefix("anew/"): one for key, one in own.entries.items() if key.startswith("anew/")}
+        lost = {f"lost {path}/{name.tree}": name for path, name in anew.items()}  # as release 0.7.0 has stored them
+        self._saved = own._replace(entries={**own.entries, **lost})
         self._restore_all("callback", "function", "started")
         for kept in self._kept.values():
             kept.before_start()
-        for kind, _, name in (key.partition("/") for key in own.entries):
-            if kind == "samples":
-                self._set.restore(name, Decoder().restored(own.entries[f"{kind}/{name}"]))
-            elif kind == "anew" and name in self._kept and self._trainer.world.rank == 0:
-                logger.warning(BEGINS_ANEW, name.removesuffix(".0"), own.entries[f"{kind}/{name}"].tree)
+        self._restore_settings()
         states = {key.partition("/")[2]: one for key, one in own.entries.items() if key.startswith("state/")}
         return {name: Decoder().restored(one) for name, one in states.items()}
+
+    def refuse_lost(self) -> None:
+        """Raise `UsageError` if a callback or a function had something that the loaded checkpoint lacks. Collective."""
+
+        def refuse() -> None:
+            lost = [(path, name) for path, name, _ in self._entries("lost") if not self._kept[path].watch.omits(name)]
+            if lost:
+                path = lost[0][0]
+                names = tuple(name for place, name in lost if place == path)
+                raise _has_lost(path, names)
+
+        agreed(self._trainer.world, refuse)
+
+    def _entries(self, kind: str) -> Iterator[tuple[str, str, Encoded]]:
+        """Yield the loaded entries of a `kind` whose callback or function is still there: path, name and value."""
+        for key, value in self._saved.entries.items():
+            path, _, name = key.removeprefix(f"{kind} ").rpartition("/")
+            if key.startswith(f"{kind} ") and path in self._kept:
+                yield path, name, value
+
+    def _restore_settings(self) -> None:
+        for key, value in self._saved.entries.items():
+            if key.startswith(("set ", "samples/")):  # earlier releases have stored only those of the samples
+                self._set.restore(key.removeprefix("set "), Decoder().restored(value))
 
     def _restore_all(self, *kinds: str) -> None:
         with BORROWED:
@@ -157,7 +189,15 @@ class CarriedState:
         agreed(self._trainer.world, self._refuse_now)
         if not self._skip_batches() or self._saved.is_same_mesh:
             self._restore_all("stream")
-        self._restore_all("callback", "function", "started", "generators")
+        self._restore_all("callback", "function", "started", "generators", "drawn")
+        self._restore_settings()
+        for path, name, value in self._entries("time"):
+            self._kept[path].restore_time(name, value)
+        for path, name, value in self._entries("model"):
+            self._kept[path].restore_model(name, value)
+        for path, name, _ in self._entries("deleted"):
+            if not self._kept[path].watch.omits(name):
+                self._kept[path].watch.space.pop(name, None)
         self._saved = RankState({})
 
     def _skip_batches(self) -> bool:
@@ -170,6 +210,17 @@ class CarriedState:
         lacks_state = not saved.is_same_mesh and any(key in saved.differing for key in own)
         has_generators = any(one.generators for one in own.values())  # whose new seeds make new batches
         return self._stream.resume(trainer.done, first, saved.is_same_mesh, lacks_state and not has_generators)
+
+    def check_size(self) -> None:
+        """Raise `UsageError` if the samples have become more or fewer since the trainer has got them."""
+        trainer, size = self._trainer, _size_of(self._trainer.samples)
+        if trainer.batches is not self._batches:
+            self._batches, self._size = trainer.batches, size
+        elif size != self._size:
+            raise UsageError(
+                f"{trainer.batches.name} has {size} samples now, expected the {self._size} that its epochs were cut "
+                f"for; give the new samples to trainer.use, or train on a Stream"
+            )
 
     def after_step(self) -> None:
         """Raise `UsageError` in the first steps for state that changes, and that no checkpoint can hold. Collective."""
@@ -203,15 +254,50 @@ class CarriedState:
                     raise _cannot_store(f"{path or 'the model'}: self.{name}", "an iterator")
 
 
-def _watches_of_functions(trainer: BaseTrainer) -> dict[str, Attributes]:
-    """Start to watch what the program's loss and schedules can change, but for callbacks, which have their own."""
+def _watches_of_callbacks(callbacks: Mapping[str, Callback]) -> dict[str, Attributes]:
+    """Start to watch the program's callbacks that have no `state`, with the lists and arrays of their classes."""
+    watches = dict[str, Attributes]()
+    for name, one in callbacks.items():
+        if not is_ours(type(one)) and (is_ours(one.state) or is_ours(one.load_state)):
+            members = (item for base in type(one).__mro__[::-1] if not is_ours(base) for item in vars(base).items())
+            shared = {key: value for key, value in members if isinstance(value, MUTABLE) and not key.startswith("__")}
+            omitted, package = not_stored_by(one) | {"not_stored"}, package_of(type(one))
+            watches[f"callback {name}"] = Attributes(vars(one), omitted, package)
+            watches |= {f"callback {name} class": Attributes(shared, omitted, package)} if shared else {}
+    return watches
+
+
+def _functions_of(trainer: BaseTrainer) -> dict[str, Any]:
+    """Return the loss, the schedules and the step of a trainer, by name. Some may be numbers or None."""
     loss = trainer.task._loss.function
     functions: dict[str, Any] = {"loss": loss.function if isinstance(loss, FunctionLoss) else loss}
     functions |= {f"lr {name}".strip(): one.given.lr for name, one in trainer._learners.items()}
-    watches = dict[str, Attributes]()
-    for name, function in functions.items():
-        watches |= watches_of(function, f"function {name}", Callback)
-    return watches
+    return functions | {"step": getattr(trainer, "_step", None)}
+
+
+def _size_of(samples: Any) -> int:
+    """Return how many items a data set has, or how many samples there are to train on; 0 for a stream."""
+    return len(samples.train.dataset) if isinstance(samples, DatasetSamples) else int(getattr(samples, "count", 0))
+
+
+def _has_values(tree: Any) -> bool:
+    """Return whether the tree of a value has anything but foreign objects, and the lists that hold them."""
+    if not isinstance(tree, dict):
+        return True
+    if tree["kind"] in ("list", "tuple") and tree["items"]:
+        return any(map(_has_values, tree["items"]))
+    return bool(tree["kind"] != "foreign")
+
+
+def _has_lost(path: str, names: tuple[str, ...]) -> UsageError:
+    is_callback = path.startswith("callback")
+    where = "in its class" if is_callback else "on the function, or in the class of the object that holds that"
+    other = "save it by state() and load_state()" if is_callback else "compute it from the number of the step"
+    return UsageError(
+        f"{path.removesuffix('.0')} cannot go on where it was, since no checkpoint can store its {', '.join(names)}: "
+        f"expected numbers, text, arrays and random generators; {other}, or to let that begin anew, set not_stored = "
+        f"{names} {where}"
+    )
 
 
 def _global_generators() -> dict[str, Any]:

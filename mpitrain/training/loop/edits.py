@@ -7,12 +7,14 @@ it was at `last`. A callback may change a model or a loss on the way, so a progr
 import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from mpitrain.base.process.ownership import is_ours
 from mpitrain.data import Stream
+from mpitrain.data.samples.adapters import DatasetSamples
 from mpitrain.engines.agreement import first_rank, from_rank_0, text_of
 from mpitrain.errors import UsageError
 from mpitrain.nn.program_state import Generators, reachable, wait_for_reading
@@ -50,6 +52,7 @@ class ProgramTrials:
         self._first_step: Reading | None = None
         self._trials = {name: Trial(learner) for name, learner in trainer._learners.items()}
         self._samples = trainer.samples
+        self._loaded: dict[str, Readings] = {}  # of the models, with the stored weights and before any callback
         self._first = {name: self._first_readings(name) for name in self._trials}
 
     def renew(self) -> None:
@@ -67,6 +70,7 @@ class ProgramTrials:
                 if trial.has_state_outside():
                     raise UsageError(f"{_model(name)} {STATE_OUTSIDE}", agreed=True)
                 own = {"outputs": trial.outputs(), "training": trial.training()}
+        own["optimiser"] = trial.optimiser()
         return self._of_all(own | {"loss": trial.loss(), "rates": trial.rates(), "samples": trial.samples()})
 
     def _of_all(self, own: Readings) -> Readings:
@@ -101,6 +105,8 @@ class ProgramTrials:
         for name, trial in self._trials.items():
             targets = trial.form_of_targets()
             last = self._of_all({"loss": trial.loss(targets), "rates": trial.rates()}) if may_vary or targets else {}
+            if may_vary and self._first[name]["samples"] and self._has_custom_samples:
+                last |= self._of_all({"samples": trial.samples()})
             notes[name] = {
                 "first": self._first[name],
                 "last": last | outputs.get(name, {}),
@@ -108,8 +114,50 @@ class ProgramTrials:
                 "targets": targets,
                 "step": self._first_step,
                 "may_vary": may_vary,
+                "other_samples": self._trainer.samples is not self._samples,
             }
         return notes
+
+    @property
+    def _has_custom_samples(self) -> bool:
+        samples = self._trainer.samples
+        return not is_ours(type(samples)) or (
+            isinstance(samples, DatasetSamples) and not is_ours(samples.train.dataset)
+        )
+
+    def refuse_lost_changes(self, stored: Notes, folder: Path) -> None:
+        """Raise `UsageError` if a resumed program computes as it did at first, and no longer as at its checkpoint.
+
+        Call this after `on_start`, when all that the checkpoint has is restored.
+        """
+        for name in (name for name in self._trials if stored.get(name, {}).get("may_vary")):
+            if what := self._lost_change(name, stored[name]):
+                raise UsageError(
+                    f"{folder}: the training had changed {what} in a way that no checkpoint stores: expected the same "
+                    f"after the resume; make that change again in a callback's on_start, or go on without it by "
+                    f"fit(trainer, NEW_FOLDER, start={str(folder)!r})",
+                    agreed=True,
+                )
+
+    def _lost_change(self, name: str, stored: Mapping[str, Any]) -> str:
+        """Return which part of a learner has lost what the training had changed; "" if none has."""
+        trial, last = self._trials[name], stored["last"]
+        if stored.get("other_samples") and first_rank(self._trainer.world, self._trainer.samples is self._samples) == 0:
+            return "the samples"
+        tried = {"loss": trial.loss, "rates": trial.rates, "samples": trial.samples}
+        for kind, read in tried.items():
+            first = stored["first"].get(kind)
+            if is_same(first, last.get(kind)) is False and is_same(first, self._first[name][kind]):
+                now = first_reading(self._trainer.world, read())
+                if is_same(first, now) and is_same(last[kind], now) is False:
+                    return f"the {kind}"
+        loaded = self._loaded.get(name, {})
+        if kinds := [kind for kind, one in loaded.items() if is_same(last.get(kind), one) is False]:
+            outputs = self._outputs()[name]
+            for kind in kinds:
+                if is_same(loaded[kind], outputs.get(kind)) and is_same(last[kind], outputs[kind]) is False:
+                    return _model(name)
+        return ""
 
     def _differs(self, stored: Notes, name: str, kind: str) -> bool:
         """Return whether a first reading fits neither of the stored ones."""
@@ -199,18 +247,21 @@ class ProgramTrials:
         """Return a sentence for each model that computes something else with the stored weights, which it has now."""
         if not any(has_custom_code(one.model) for one in self._trainer._learners.values()):
             return []
+        self._loaded = self._outputs()
         return [
             f"{_model(name)} computes other outputs with the stored weights"
-            for name, now in self._outputs().items()
+            for name, now in self._loaded.items()
             if name in stored and "last" in stored[name]
             if any(is_same(stored[name]["last"].get(kind), one) is False for kind, one in now.items())
             if not (stored[name]["may_vary"] and self._begins_alike(stored, name))
         ]
 
     def changed_schedules(self, stored: Notes) -> list[str]:
-        """Return a sentence for each function as `lr` that gives other rates."""
+        """Return a sentence for each function as `lr` that gives other rates, and each edited custom optimiser."""
         names = [name for name in self._trials if name in stored and self._differs(stored, name, "rates")]
-        return [f"the function as lr{f' of {name}' if name else ''} gives other rates" for name in names]
+        found = [f"the function as lr{f' of {name}' if name else ''} gives other rates" for name in names]
+        names = [name for name in self._trials if name in stored and self._differs(stored, name, "optimiser")]
+        return found + [f"the optimiser{f' of {name}' if name else ''} takes other steps" for name in names]
 
     def changed_samples(self, stored: Notes) -> bool:
         """Return whether the first training samples are others, as after an edit of their augmentation."""

@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from difflib import get_close_matches
 from functools import partial
+from itertools import count
 from types import CodeType
 from typing import Any
 
@@ -18,6 +19,7 @@ from mpitrain.base.messages.log import logger
 from mpitrain.base.process.ownership import is_ours
 from mpitrain.engines.agreement import first_rank, first_text, text_of
 from mpitrain.errors import UsageError
+from mpitrain.nn.attributes import digest_of
 from mpitrain.nn.layer import described
 from mpitrain.training.loop.callbacks import Callback
 from mpitrain.training.loop.stream_state import names_in
@@ -69,6 +71,27 @@ class Hooks:
         self._names = list(self.by_name)
         for callback in callbacks:
             _check_hooks(callback)
+
+    def name_as(self, stored: Mapping[str, str]) -> None:
+        """Give each callback the name under which a checkpoint has its settings, as `identities`. Collective.
+
+        So callbacks of one class keep their states if they change places, or if one of them comes or goes.
+        """
+        free, names = dict(stored), dict[int, str]()
+        for at, identity in enumerate(self.identities.values()):
+            if (name := next((name for name, one in free.items() if one == identity), None)) is not None:
+                names[at] = name
+                del free[name]
+        for at in (at for at in range(len(self.callbacks)) if at not in names):
+            kind = self._names[at].rpartition(".")[0]
+            names[at] = next(name for number in count() if (name := f"{kind}.{number}") not in names.values())
+        self._names = json.loads(text_of(self.world, json.dumps([names[at] for at in sorted(names)])))
+        self.by_name = dict(zip(self._names, self.callbacks, strict=True))
+
+    @property
+    def identities(self) -> dict[str, str]:
+        """A hash of the class and the first settings of each callback, by its name."""
+        return dict(zip(self._names, map(digest_of, self.settings), strict=True))
 
     def has(self, hook: str) -> bool:
         """Return whether any callback acts at this hook."""
@@ -163,7 +186,7 @@ class Hooks:
             if state:
                 plain[name] = {key: value for key, value in state.items() if key not in own}
         latest = {name: value for name, value in self.latest.items() if math.isfinite(value)}
-        return {"callbacks": plain, "stopped": self.stopped, "logged": latest}, arrays
+        return {"callbacks": plain, "stopped": self.stopped, "logged": latest, "identities": self.identities}, arrays
 
     def load_state(self, plain: Mapping[str, Any], state: Mapping[str, Any], own: Mapping[str, Any] = {}) -> None:
         """Give each callback its saved state: this rank's `own`, or else rank 0's.

@@ -1,18 +1,24 @@
 """What a resume gives back to a callback without a `state` of its own, to a loss and to a schedule.
 
-They get what the training has changed, and keep what the program sets now. One that has made something that no
-checkpoint can hold begins anew as a whole, since its other attributes may say that it has that thing.
+They get what the training has changed, and keep what the program sets now. A resume refuses one that has lost
+something that no checkpoint can hold, since it would train otherwise than a run that has never stopped.
 """
 
+import pickle
 import time
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
-from datetime import datetime
+import zlib
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from datetime import datetime, timedelta
 from typing import Any
 
-from mpitrain.base.messages.secrets import without_secrets
-from mpitrain.nn.attributes import MISSING, Attributes, Digest, Encoded, Encoder
+import numpy as np
+
+from mpitrain.nn.attributes import MISSING, Attributes, Decoder, Digest, Encoded, Encoder, public_tree
+from mpitrain.nn.container import descendants, joined
+from mpitrain.nn.layer import Layer
 from mpitrain.training.loop.run import Run
+from mpitrain.training.loop.stream_state import holds_iterator
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.world import World
 
@@ -23,17 +29,22 @@ LONGEST_BUDGET = 7 * 24 * 3600.0
 class KeptAttributes:
     """Tells what `on_start` and the steps make of the attributes in a `watch`.
 
+    Those of a callback may hold models and tables of libraries. It has the ids of the `trained` layers, which it skips.
+
     Attributes:
         forms: The tree of each value as the program has made it, before a step or a resume has changed it.
         opens: Whether `on_start` has made something that cannot be stored.
     """
 
-    def __init__(self, watch: Attributes):
-        self.watch, self.opens = watch, False
+    def __init__(self, watch: Attributes, trained: Collection[int] | None = None):
+        self.watch, self.opens, self._trained = watch, False, trained
         self.forms = self._forms(watch.encoded())
         self._known = {id(one): one for one in watch.foreign}
         self._started: Mapping[str, Digest] = watch.first
-        self._times: dict[str, Any] = {}
+        self._times: dict[str, tuple[Any, int, float]] = {}  # a value, its clock, and what that showed then
+        self._tables: dict[str, list[int]] = {}
+        self._with_models: list[str] = []  # the names of the attributes that have layers
+        self._models: dict[str, Digest] = {}
         self.before_start()
 
     def _forms(self, values: Mapping[str, Encoded]) -> dict[str, Any]:
@@ -41,7 +52,7 @@ class KeptAttributes:
         space = self.watch.space
         long = (name for name, one in values.items() if one.is_foreign and isinstance(space[name], list))
         lengths = {name: {"kind": "list", "shape": [len(space[name])]} for name in long}
-        return {name: _public(one.tree, name) for name, one in values.items()} | lengths
+        return {name: public_tree(one.tree, name) for name, one in values.items()} | lengths
 
     def before_start(self) -> None:
         """Note the objects that `on_start` will find."""
@@ -50,46 +61,105 @@ class KeptAttributes:
     def after_start(self) -> None:
         """Note what `on_start` has left."""
         watch, now = self.watch, self.watch.encoded()
-        self.opens = bool(self.lacking())
+        foreign = {name: watch.walked([name]).foreign for name in watch.names()}
+        self.opens = any(self._is_new(one) for some in foreign.values() for one in some)
         self.forms |= self._forms({name: now[name] for name in now if watch.space[name] is not self._values.get(name)})
         self._started = {name: one.digest() for name, one in now.items()}
-        self._known |= {id(one): one for one in watch.walked().foreign}
+        self._known |= {id(one): one for some in foreign.values() for one in some}
         self._values = dict(watch.space)
+        self._tables = {name: self._checksums_of_tables(some) for name, some in foreign.items()}
+        self._with_models = [name for name, some in foreign.items() if any(isinstance(one, Layer) for one in some)]
+        self._models = {name: Encoder().encode(name, one).digest() for name, one in self._arrays_of_models().items()}
 
     @contextmanager
     def noting_times(self) -> Iterator[None]:
         """Note the attributes that get what a clock shows meanwhile, or a deadline. No later start can use these."""
-        before, began = dict(self.watch.space), _clocks()
+        before, began = dict(self.watch.space), clocks()
         yield
-        spans = (*zip(began, _clocks(), strict=True), (began[0], began[0] + LONGEST_BUDGET))
         for name, value in list(self.watch.space.items()):
-            seconds = None if value is before.get(name) else _seconds(value)
-            if seconds and any(first <= seconds <= last for first, last in spans):
-                self._times[name] = value
+            if value is not before.get(name) and (clock := clock_of(value, began)) is not None:
+                self._times[name] = value, clock, began[clock]
 
     def _is_time(self, name: str) -> bool:
-        return self.watch.space[name] is self._times.get(name, MISSING)
+        return name in self._times and self.watch.space.get(name, MISSING) is self._times[name][0]
+
+    def times(self) -> dict[str, Encoded]:
+        """Return the times that only the steps set, each with its clock and what that showed then."""
+        names = [name for name in self.watch.names() if self._is_time(name) and not self._values.get(name)]
+        return {name: Encoder().encode(name, self._times[name]) for name in names}
+
+    def restore_time(self, name: str, stored: Encoded) -> None:
+        """Set one of the `times` as if its hook were called now, unless the program has set it."""
+        value, clock, then = Decoder().restored(stored)
+        if not self.watch.space.get(name) and not self.watch.omits(name):
+            now = clocks()[clock]
+            self.watch.space[name] = value + (timedelta(seconds=now - then) if type(value) is datetime else now - then)
+            self._times[name] = self.watch.space[name], clock, now
 
     def _is_new(self, foreign: Any) -> bool:
         """Return whether a foreign object was made since the start. The run and its trainer are there at each."""
-        return id(foreign) not in self._known and not isinstance(foreign, Run | BaseTrainer | World)
+        is_ours = isinstance(foreign, Run | BaseTrainer | World) or id(foreign) in (self._trained or ())
+        return id(foreign) not in self._known and not is_ours
 
-    def lacking(self) -> str:
-        """Return the name of an attribute that has got what a later start would lack; "" if there is none."""
+    def lost(self, has_progress: bool) -> list[str]:
+        """Return the names of the attributes that have something which a later start would lack.
+
+        A file or the like can be opened again, unless the `has_progress` of other attributes may say that it is open.
+        """
+        names = []
         for name in self.watch.names():
-            is_first_time = self._is_time(name) and not self._values.get(name)
-            if is_first_time or any(map(self._is_new, self.watch.walked([name]).foreign)):
-                return name
-        return ""
+            foreign = self.watch.walked([name]).foreign
+            new = list(filter(self._is_new, foreign))
+            is_data = any(callable(one) or _checksum(one) is not None for one in new)
+            has_moved = self._checksums_of_tables(foreign) != self._tables.get(name, [])
+            has_iterator = holds_iterator(one for one in foreign if not hasattr(one, "execute"))  # a cursor
+            if (new and has_progress) or is_data or has_moved or has_iterator:
+                names.append(name)
+        return names
+
+    def _checksums_of_tables(self, foreign: list[Any]) -> list[int]:
+        """Return a checksum of each table or array of a library among the `foreign` objects of a callback."""
+        if self._trained is None:
+            return []
+        return [checksum for one in filter(_holds_numbers, foreign) if (checksum := _checksum(one)) is not None]
+
+    def _arrays_of_models(self) -> dict[str, dict[str, np.ndarray]]:
+        """Return the weights and buffers of the models that a callback holds and no trainer trains, by attribute."""
+        found: dict[str, dict[str, np.ndarray]] = {}
+        names = [name for name in self._with_models if self._trained is not None and name in self.watch.space]
+        for name in names:
+            models = [one for one in self.watch.walked([name]).foreign if isinstance(one, Layer)]
+            for path, layer in (one for at, model in enumerate(models) for one in descendants(model, str(at))):
+                if id(layer) not in (self._trained or ()):
+                    spaces = (vars(layer).get(kind) for kind in ("values", "running"))
+                    arrays = {key: one for space in spaces if isinstance(space, dict) for key, one in space.items()}
+                    found.setdefault(name, {}).update({joined(path, key): one for key, one in arrays.items()})
+        return found
+
+    def models(self) -> dict[str, Encoded]:
+        """Return the arrays of those of a callback's models that the steps have changed, such as a moving average."""
+        now = {name: Encoder().encode(name, one) for name, one in self._arrays_of_models().items()}
+        return {name: one for name, one in now.items() if one.digest() != self._models.get(name)}
+
+    def restore_model(self, name: str, stored: Encoded) -> None:
+        """Write the arrays of one of the `models` into the model that the callback has now."""
+        own = self._arrays_of_models().get(name, {})
+        for key, array in Decoder(in_place=False).restored(stored, own).items():
+            if key in own and own[key].shape == array.shape:
+                own[key][...] = array
+
+    def deleted(self) -> list[str]:
+        """Return the names of the attributes of a callback that the steps have deleted."""
+        return [name for name in self._started if name not in self.watch.space and self._trained is not None]
 
     def changed(self) -> tuple[dict[str, Encoded], dict[str, Encoded]]:
         """Return the values that the steps have changed, and those that only `on_start` has, but for secrets."""
         watch, by_steps, by_start = self.watch, {}, {}
         for name, one in watch.encoded([name for name in watch.names() if not self._is_time(name)]).items():
             if (digest := one.digest()) != self._started.get(name) or name in watch.known_to_change:
-                by_steps[name] = one._replace(tree=_public(one.tree, name))
+                by_steps[name] = one._replace(tree=public_tree(one.tree, name))
             elif digest != watch.first.get(name):
-                by_start[name] = one._replace(tree=_public(one.tree, name))
+                by_start[name] = one._replace(tree=public_tree(one.tree, name))
         return by_steps, by_start
 
     def is_untouched(self, name: str) -> bool:
@@ -102,24 +172,35 @@ class KeptAttributes:
         return stored._replace(tree=_merged(stored.tree, form, own.tree))
 
 
-def _public(tree: Any, name: str) -> Any:
-    """Return the tree of a value of this `name`, in which each text with a secret is left to the program."""
-    if isinstance(tree, str) and without_secrets(tree, name) != tree:
-        return {"kind": "foreign", "class": "str", "module": "builtins"}
-    if not isinstance(tree, dict):
-        return tree
-    parts: dict[str, Any] = {}
-    if "attributes" in tree:
-        parts["attributes"] = {key: _public(one, key) for key, one in tree["attributes"].items()}
-    if tree["kind"] == "dict":
-        parts["items"] = [[key, _public(one, key if isinstance(key, str) else "")] for key, one in tree["items"]]
-    elif "items" in tree:
-        parts["items"] = [_public(one, name) for one in tree["items"]]
-    return tree | parts
+def _holds_numbers(thing: Any) -> bool:
+    """Return whether a foreign object is like an array, and in memory."""
+    if isinstance(thing, np.memmap | Layer):
+        return False
+    with suppress(TypeError, ValueError, BufferError), memoryview(thing):
+        return True
+    return hasattr(type(thing), "shape")
 
 
-def _clocks() -> tuple[float, ...]:
+def _checksum(thing: Any) -> int | None:
+    """Return a checksum of all that an object holds; None for a file, a lock or the like."""
+    with suppress(Exception):  # any error may come from a library's own way to be pickled
+        return zlib.crc32(pickle.dumps(thing))
+    return None
+
+
+def clocks() -> tuple[float, ...]:
+    """Return what Python's clocks show."""
     return time.time(), time.monotonic(), time.perf_counter()
+
+
+def clock_of(value: Any, began: tuple[float, ...]) -> int | None:
+    """Return which of the `clocks` has shown a value since they showed `began`, or has it as a deadline; else None."""
+    if not (seconds := _seconds(value)):
+        return None
+    ends = (began[0] + LONGEST_BUDGET, *clocks()[1:])
+    return next(
+        (at for at, (first, last) in enumerate(zip(began, ends, strict=True)) if first <= seconds <= last), None
+    )
 
 
 def _seconds(value: Any) -> float | None:

@@ -17,7 +17,7 @@ import numpy as np
 from mpitrain.base.files import parsing
 from mpitrain.base.process.children import ParentStack
 from mpitrain.data.samples.schema import schema_in
-from mpitrain.engines.agreement import agreed, combined, first_rank
+from mpitrain.engines.agreement import agreed, combined, first_rank, from_rank_0
 from mpitrain.engines.cores import blas_threads
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.nn.container import descendants
@@ -34,7 +34,7 @@ from mpitrain.training.loop.life import RunLife, record_calls
 from mpitrain.training.loop.profiling import MOST_ROWS, StepProfile, profile_listings
 from mpitrain.training.loop.run import Run
 from mpitrain.training.loop.signals import Asked, Questions, Signals
-from mpitrain.training.loop.start import OpenFolder
+from mpitrain.training.loop.start import OpenFolder, notes_of
 from mpitrain.training.loop.summary import distance_of, show, summarise
 from mpitrain.training.loop.time_shares import PARTS, TOGETHER, TimeShares
 from mpitrain.training.loop.timeline import Timeline
@@ -159,6 +159,13 @@ class TrainingLoop(Run):
         self._is_branching = folder.is_branching
         self._evaluated = -1  # the step of the last evaluation that callbacks have seen
         self.evaluation_due = False  # after the last step, and it is not yet in the metrics
+        self._last_trials: Mapping[str, Any] = {}  # at the checkpoint, if the program goes on as it was
+        notes = {} if folder.saved is None else notes_of(self.world, folder.saved)
+        if "identities" in notes:
+            self._hooks.name_as(notes["identities"])
+            has_same_callbacks = from_rank_0(self.world, lambda: notes["identities"] == self._hooks.identities)
+            if has_same_callbacks and not (folder.is_branching or folder.new_data):
+                self._last_trials = notes.get("trials", {})
         self._carried = CarriedState(trainer, self._hooks)
         if (saved := folder.saved) is not None:
             keys = [key for key in saved.state.keys if key in ("epoch", "run") or key.startswith(f"{CALLBACKS}/")]
@@ -166,6 +173,8 @@ class TrainingLoop(Run):
             of_rank = self._carried.load(saved.state)
             agreed(self.world, lambda: self._load(saved, state, of_rank))
             self._hooks.agree()
+            if self.has_steps_left:
+                self._carried.refuse_lost()
 
     def _load(self, saved: Checkpoint, state: Mapping[str, np.ndarray], of_rank: Mapping[str, Any]) -> None:
         trainer = self.trainer
@@ -236,6 +245,8 @@ class TrainingLoop(Run):
             self._call("on_start", lambda: (self,), agreeing=True)
             self._carried.start()
             restore_settings(trainer, self._description, self._last_settings)
+            if self._opened.trials is not None and self.has_steps_left:
+                self._opened.trials.refuse_lost_changes(self._last_trials, self.folder)
             is_virtual = self._opened.network is not None
             batches = trainer.batches
             self._screen = display(self.world, progress, batches.epochs, batches.last, trainer.task.score, is_virtual)
@@ -428,6 +439,8 @@ class TrainingLoop(Run):
         """Take a step, and return what the ranks have asked for meanwhile."""
         trainer, hooks = self.trainer, self._hooks
         asked = self._life.ask()
+        if hooks.has_custom_code:
+            self._carried.check_size()
         if hooks.wish is not None:
             asked = asked._replace(to_end=1)
         try:

@@ -38,6 +38,16 @@ class Variables(MutableMapping[str, Any]):
         elif name in self._names:
             self._globals[name] = value
 
+    def copy(self) -> dict[str, Any]:
+        """Return the variables that have a value now."""
+        found = {name: self._globals[name] for name in self._names if name in self._globals}
+        for name, cell in self._cells.items():
+            try:
+                found[name] = cell.cell_contents
+            except ValueError:  # it has no value yet
+                found.pop(name, None)
+        return found
+
     def __delitem__(self, name: str) -> None:
         raise TypeError(f"{name} cannot be removed")
 

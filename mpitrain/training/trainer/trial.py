@@ -5,6 +5,7 @@
     training    the same in training, with the terms that it adds to the loss
     loss        and its gradient, for seeded outputs and the first held-out targets
     rates       of a function as lr, for some steps
+    optimiser   the steps of a custom one, for seeded values and gradients
     samples     the first training samples, as seeded generators augment them
 
 Each replica computes all of it. A trial puts back what the program's code changes (nn/program_state.py). There is no
@@ -295,6 +296,12 @@ class Trial:
             return [rates, rates, None]
 
         return self._read("rates", [schedule], compute, f"{steps} steps", "fp32")
+
+    def optimiser(self) -> Reading | None:
+        """Return the reading of a custom optimiser, unless it cannot be tried on a vector alone."""
+        steps = self._learner.update.seeded_steps
+        moves = None if steps is None else steps()
+        return None if moves is None else Reading.of(moves, None, "fp32")
 
     @contextmanager
     def without_zeros(self) -> Iterator[None]:
