@@ -337,6 +337,14 @@ def with_a_list_in_the_model():
     return {"model": Listed(), "callback": Doing(lambda self, run: marks.append(0))}
 
 
+def with_new_labels():
+    def relabel(self, run):
+        items[12:] = [(x, 0 * y) for x, y in items[12:]]
+
+    items = [(x, x[:1]) for x in POINTS[:24]]
+    return {"samples": from_dataset(items, Scaled()), "callback": Doing(relabel)}
+
+
 def with_other_samples():
     other = Features("points", None, -POINTS[6:], POINTS[6:, :1], POINTS[:6], POINTS[:6, :1])
     return {"callback": Doing(lambda self, run: run.step == 1 and run.trainer.use(other))}
@@ -349,6 +357,7 @@ def with_other_samples():
         (with_an_iterator, "no checkpoint can store its rates"),
         (with_a_table, "no checkpoint can store its table"),
         (with_a_list_in_the_model, "had changed the model in a way that no checkpoint stores"),
+        (with_new_labels, "had changed the targets in a way that no checkpoint stores"),
         (with_other_samples, "had changed the samples in a way that no checkpoint stores"),
     ],
 )

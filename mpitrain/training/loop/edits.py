@@ -71,7 +71,9 @@ class ProgramTrials:
                     raise UsageError(f"{_model(name)} {STATE_OUTSIDE}", agreed=True)
                 own = {"outputs": trial.outputs(), "training": trial.training()}
         own["optimiser"] = trial.optimiser()
-        return self._of_all(own | {"loss": trial.loss(), "rates": trial.rates(), "samples": trial.samples()})
+        first = self._of_all(own | {"loss": trial.loss(), "rates": trial.rates(), "samples": trial.samples()})
+        may_change = self._has_callbacks and first["samples"] and self._has_custom_samples
+        return first | (self._of_all({"targets": trial.targets()}) if may_change else {})
 
     def _of_all(self, own: Readings) -> Readings:
         return {kind: first_reading(self._trainer.world, reading) for kind, reading in own.items()}
@@ -105,8 +107,8 @@ class ProgramTrials:
         for name, trial in self._trials.items():
             targets = trial.form_of_targets()
             last = self._of_all({"loss": trial.loss(targets), "rates": trial.rates()}) if may_vary or targets else {}
-            if may_vary and self._first[name]["samples"] and self._has_custom_samples:
-                last |= self._of_all({"samples": trial.samples()})
+            if may_vary and "targets" in self._first[name] and self._trainer.samples is self._samples:
+                last |= self._of_all({"samples": trial.samples(), "targets": trial.targets()})
             notes[name] = {
                 "first": self._first[name],
                 "last": last | outputs.get(name, {}),
@@ -144,10 +146,10 @@ class ProgramTrials:
         trial, last = self._trials[name], stored["last"]
         if stored.get("other_samples") and first_rank(self._trainer.world, self._trainer.samples is self._samples) == 0:
             return "the samples"
-        tried = {"loss": trial.loss, "rates": trial.rates, "samples": trial.samples}
+        tried = {"loss": trial.loss, "rates": trial.rates, "samples": trial.samples, "targets": trial.targets}
         for kind, read in tried.items():
             first = stored["first"].get(kind)
-            if is_same(first, last.get(kind)) is False and is_same(first, self._first[name][kind]):
+            if is_same(first, last.get(kind)) is False and is_same(first, self._first[name].get(kind)):
                 now = first_reading(self._trainer.world, read())
                 if is_same(first, now) and is_same(last[kind], now) is False:
                     return f"the {kind}"

@@ -7,6 +7,7 @@
     rates       of a function as lr, for some steps
     optimiser   the steps of a custom one, for seeded values and gradients
     samples     the first training samples, as seeded generators augment them
+    targets     of some training samples from all over, which a callback may label anew
 
 Each replica computes all of it. A trial puts back what the program's code changes (nn/program_state.py). There is no
 reading of code that draws from a generator, or that refuses the seeded inputs.
@@ -62,6 +63,9 @@ if TYPE_CHECKING:
 
 HELD_OUT = 8
 """The samples whose targets the loss is tried on, unless they are large."""
+
+SPREAD = 16
+"""The training samples whose targets are read; only two if they are large."""
 
 PERIOD = 4093
 """Seeded outputs repeat after so many numbers."""
@@ -282,6 +286,18 @@ class Trial:
         reading = Reading.of(arrays, None, "fp32", f"sums {found.generators}")
         weights = np.cos(np.outer([1, 2], np.arange(len(reading.numbers)) ** 2))  # a checkpoint stores no sample
         return reading._replace(numbers=(weights @ reading.numbers).tolist()) if found.repeats else None
+
+    def targets(self) -> Reading | None:
+        """Return rank 0's checksum of some training targets, in the place of a reading's shapes. Not collective."""
+        if self._world.rank:
+            return None
+        samples = self._learner.samples
+        spread = np.unique(np.linspace(0, samples.count - 1, SPREAD if self.form["rows"] > 1 else 2, dtype=int))
+        generators = Generators(reachable(samples, through_all=True))
+        with seeded((0,)):
+            targets = as_batch(samples.batch(spread), name_of(samples)).targets
+        generators.put_back()
+        return Reading([], str(zlib.crc32(targets.tobytes())), 0, 0)
 
     def rates(self) -> Reading | None:
         """Return the reading of a function as `lr`, unless it has state that cannot be put back, as in an iterator."""
