@@ -23,7 +23,7 @@ ranks, and checks its costs.
 
 Parameters follow the name: `--algorithm "chain(segments=16)"`. By default, `segments` depends on the size of the data,
 `ranks_per_node` on the machine, and `sides` on the [torus](describe-an-interconnect.md). Without a torus, the ranks
-make one ring.
+make one ring. `tree` is short for `binomial_tree`, and `rabenseifner` for `halving_doubling`.
 
 On real ranks, `auto` takes `trivance`, `multiport_swing` and the broadcast `circulant` only if `mpitrain tune` has
 found them fastest.
