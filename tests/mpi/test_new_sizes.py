@@ -2,7 +2,9 @@
 
 import gc
 import os
+import pickle
 import re
+import sys
 import time
 import tracemalloc
 import weakref
@@ -18,6 +20,8 @@ from mpitrain.engines.mpi.world import MPIWorld
 from mpitrain.engines.shared import arena
 from mpitrain.engines.watch.autopsy import Flight
 from mpitrain.engines.watch.recorder import RECORDER
+from mpitrain.engines.watch.stacks import outwards
+from mpitrain.engines.watch.whereabouts import waiting_at
 from mpitrain.errors import CollectiveFailed
 
 PLAIN = MPI.COMM_WORLD
@@ -322,3 +326,23 @@ def test_a_dropped_plan_frees_its_memory_without_the_garbage_collector(world):
     finally:
         gc.enable()
     assert len(world.executor.channels) <= 4  # the world's, and those that some rank has yet to leave
+
+
+@several
+@compiled
+@one_node
+def test_the_watch_may_look_while_a_formula_is_made_or_solved(world):
+    seen, passed = set(), set()
+
+    def look(frame, event, _):
+        if event == "return":
+            passed.add(frame.f_code.co_name)
+            seen.add(pickle.dumps(waiting_at(list(outwards(frame)))))
+
+    sys.setprofile(look)
+    try:
+        for count in (100, 101, 102):
+            world.start_allreduce(np.ones(count)).wait()
+    finally:
+        sys.setprofile(None)
+    assert "missed" in passed and not any(b"Symbol" in state for state in seen)

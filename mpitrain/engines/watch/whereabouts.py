@@ -33,6 +33,9 @@ ALONE = tuple(
 SPAWN = str(PACKAGE / "torch" / "spawn.py")
 """What runs a whole program for PyTorch: it is no call of a World."""
 
+SYMBOLIC = ("missed", "solved")
+"""Methods that make a formula, or a routine from one (engines/formulas.py). Within them, sizes are no numbers."""
+
 ANYBODY = -1
 """The peer of a receive that takes anybody's message."""
 
@@ -76,7 +79,7 @@ def waiting_of(thread: int) -> Waiting | None:
 def waiting_at(stack: Sequence[FrameType]) -> Waiting | None:
     """The call of a World that a stack is in, None if in none. Its innermost frame comes first."""
     inside: list[FrameType] = []
-    for frame in stack:
+    for frame in _without_symbols(stack):
         if frame.f_code.co_filename == SPAWN:
             break
         if frame.f_code.co_filename.startswith(INSIDE) and frame.f_code.co_name != "<module>":  # which is imported
@@ -110,6 +113,15 @@ def place_of(thread: int) -> str:
         return "its end"
     own = next((frame for frame in frames if owner_of(frame) is Owner.USER), frames[0])
     return f"{place(own)} in {own.f_code.co_name}"
+
+
+def _without_symbols(stack: Sequence[FrameType]) -> Sequence[FrameType]:
+    """Return the outer frames of a stack, up to the first that computes with the symbols of a formula."""
+    for depth in reversed(range(len(stack))):
+        code = stack[depth].f_code
+        if code.co_name in SYMBOLIC and code.co_filename.startswith(INSIDE):
+            return stack[depth + 1 :]
+    return stack
 
 
 def _counted(frames: Mapping[str, FrameType]) -> bool:
