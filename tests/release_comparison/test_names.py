@@ -14,6 +14,12 @@ from mpitrain import Communicator
 
 pytestmark = pytest.mark.release
 
+OF_OTHER_PROGRAMS = {
+    "--count", "--its-option", "--junitxml", "--largest", "--limit", "--open-mode", "--outfile", "--single-turn",
+    "--temp", "--turns",
+}  # fmt: skip
+"""The options of benchmarks, pytest, sbatch and llama.cpp that the last release's manual showed."""
+
 
 @pytest.fixture(scope="module")
 def release():
@@ -63,3 +69,13 @@ def test_what_the_manual_imports_is_there(release):
     names = reader_of(Side())
     assert len(imported) > 50
     assert [one for one in sorted(imported) if not names.file_of(one[0]).exists() or names.find(*one) is None] == []
+
+
+def test_the_manual_still_shows_each_option_and_variable(release):
+    """The site's page of commands counts, which is made from their help."""
+    pattern, pages = r"(?<![\w-])--[a-z][a-z-]*[a-z]\b|MPITRAIN_\w+", r"docs/(guides|reference|start)/.*\.md"
+    old = set(re.findall(pattern, "\n".join(map(release.read, release.files(pages)))))
+    root = Side().source
+    texts = [path.read_text("utf-8") for path in root.glob("docs/*/*.md")]
+    texts.append(runpy.run_path(str(root / "docs/site/generated_pages.py"))["commands_page"]())
+    assert len(old) > 150 and old - set(re.findall(pattern, "\n".join(texts))) == OF_OTHER_PROGRAMS
