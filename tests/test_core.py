@@ -146,7 +146,7 @@ finally:
 def test_the_default_command_takes_the_path_of_the_manual_and_loads_nothing_optional(launch):
     calls, loaded, late = json.loads(output(launch, 2, "-c", FOLLOW, *SHORT, MPITRAIN_CHECK="0").splitlines()[-1])
     listed = PAGE.partition("## From the command to the bytes")[2].split("```")[1]
-    assert calls == [line.split()[:2] for line in listed.strip().splitlines()]
+    assert calls == [line.split()[:2] for line in listed.splitlines()[1:]]
     assert len(calls) <= 28
     assert [name for name in loaded if f"{name}.".startswith(tuple(f"mpitrain.{one}." for one in OPTIONAL))] == []
     assert len(loaded) <= 556

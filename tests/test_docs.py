@@ -1,6 +1,7 @@
 """Pages that are made from the code are as the code is; examples in docstrings do what they say."""
 
 import doctest
+import inspect
 import re
 import runpy
 from configparser import ConfigParser
@@ -35,7 +36,7 @@ def test_the_table_of_a_worlds_calls_has_them_all():
 @pytest.mark.parametrize("name", sorted({*mpitrain.__all__} - {"Communicator"}))  # which needs MPI
 def test_what_is_exported_has_an_example(name):
     thing = getattr(mpitrain, name)
-    assert "\n    " in thing.__doc__
+    assert "\n    " in inspect.getdoc(thing)
     names = {"mpitrain": mpitrain, "np": np, "ring": ring}
     options = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE
     runner = doctest.DocTestRunner(optionflags=options)

@@ -59,17 +59,16 @@ def as_array(x: Any) -> Any:
         return x
     if hasattr(x, "__cuda_array_interface__"):
         return _cupy_for(x).asarray(x)
-    # A NumPy scalar shows an __array_interface__, but of a copy made on the spot.
-    if hasattr(x, "__array_interface__") and not isinstance(x, np.generic):
-        return np.asarray(x, copy=False)
-    if not isinstance(x, np.generic):
+    if not isinstance(x, np.generic):  # which offers its memory, but that of a copy made on the spot
+        if hasattr(x, "__array_interface__"):
+            return np.asarray(x, copy=False)
         try:
             return np.asarray(memoryview(x))
         except TypeError:
             pass  # No buffer protocol; there is one more door.
-    if hasattr(x, "__dlpack__"):
-        on_host = x.__dlpack_device__()[0] in DLPACK_HOST
-        return np.from_dlpack(x) if on_host else _cupy_for(x).from_dlpack(x)
+        if hasattr(x, "__dlpack__"):
+            on_host = x.__dlpack_device__()[0] in DLPACK_HOST
+            return np.from_dlpack(x) if on_host else _cupy_for(x).from_dlpack(x)
     raise TypeError(
         f"expected an array (NumPy, CuPy, or an object with the buffer protocol, __array_interface__, DLPack or "
         f"__cuda_array_interface__), found {_kind(x)}; make one with numpy.asarray"

@@ -4,7 +4,7 @@
 in the first product of two sizes. A NumPy float also decides the type of an array that it is multiplied with.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import wraps
 from operator import is_
 from typing import Any, TypeVar
@@ -30,6 +30,11 @@ def native(value: Any) -> Any:
         return value
     items = [native(item) for item in value]
     return value if all(map(is_, items, value)) else getattr(value, "_make", type(value))(items)
+
+
+def generator_of(seed: int | Sequence[int], key: int) -> "np.random.Generator":
+    """Return the generator for a run's `seed` and a `key`, such as an epoch. NumPy refuses nested seeds from 2.6 on."""
+    return np.random.default_rng([*seed, key] if isinstance(seed, Sequence) else [seed, key])
 
 
 def native_arguments(taker: Taker) -> Taker:

@@ -50,6 +50,9 @@ class Predictor:
     and `precision`.
 
     The ranks of a node share one copy of large weights. Nodes divide those that are too large for one.
+
+        model = mpitrain.load("runs/fields", world=mpitrain.init())
+        model.predict(fields, output="results.npy")
     """
 
     def __init__(

@@ -236,7 +236,9 @@ def test_a_constant_is_repeated_for_each_sample(tmp_path, place, inputs):
     constant = constant.isel(lat=slice(None, None, -1)).transpose("lon", "lat") if place == "turned" else constant
     files = {"a": waves().merge(constant)} if place == "beside" else {"a": waves(), "b": constant}
     path = save(tmp_path, **files) / "a.nc" if place == "beside" else save(tmp_path, **files)
-    expected = waves().merge(land())[inputs.split(",")].to_array("channel").transpose("time", "lat", "lon", "channel")
+    expected = (
+        waves().merge(land())[inputs.split(",")].to_dataarray("channel").transpose("time", "lat", "lon", "channel")
+    )
     np.testing.assert_array_equal(everything(path, inputs=inputs, target="v").test_inputs[:], expected)
 
 
@@ -254,7 +256,7 @@ def test_new_data_have_the_constants_of_the_run(tmp_path):
 @thorough
 def test_an_input_is_repeated_along_the_space_that_it_lacks(tmp_path):
     whole = waves().assign(co2=("time", np.arange(24.0)), zonal=lambda one: one.u.mean("lon"))
-    expected = whole[["co2", "zonal", "u"]].to_array("channel").transpose("time", "lat", "lon", "channel")
+    expected = whole[["co2", "zonal", "u"]].to_dataarray("channel").transpose("time", "lat", "lon", "channel")
     found = everything(save(tmp_path, a=whole) / "a.nc", inputs="co2,zonal,u", target="v")
     np.testing.assert_array_equal(found.test_inputs[:], expected)
 

@@ -101,7 +101,7 @@ def test_metrics_after_a_step_are_forgotten(tmp_path):
     ("line", "fault"),
     [
         ("{}}", "not JSON (Extra data: line 1 column 3 (char 2))"),
-        ("[" * 9999 + "}", "not JSON (brackets are nested too deeply)"),
+        pytest.param("[" * 999_999 + "}", "not JSON (brackets are nested too deeply)", id="deep"),
         ('{"loss": 1}', "not metrics"),
         ('{"step": "2"}', "not metrics"),
         ('{"step": 1, "loss": ' + "9" * 400 + "}", "not metrics"),

@@ -84,8 +84,8 @@ class Unpacked(io.RawIOBase):
     """What a gzipped file holds, as far as the budget of memory permits."""
 
     def __init__(self, path: Path):
+        self.file = gzip.GzipFile(path)  # first, since `close` also runs if `Budget` refuses its setting
         self.path, self.budget = path, Budget(path)
-        self.file = gzip.GzipFile(path)
 
     def readable(self) -> bool:
         return True

@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 import numpy as np
 
-from mpitrain.base.scalars import native_arguments
+from mpitrain.base.scalars import generator_of, native_arguments
 
 
 @native_arguments
@@ -24,7 +24,7 @@ def epoch_order(count: int, seed: int, epoch: int) -> np.ndarray:
         seed: the seed of the run, 0 or more.
         epoch: the number of the epoch, 0 or more. The same seed and epoch give the same order.
     """
-    return np.random.default_rng([seed, epoch]).permutation(count)
+    return generator_of(seed, epoch).permutation(count)
 
 
 def share(count: int, rank: int, size: int) -> range:

@@ -17,6 +17,7 @@ from typing import Any
 import numpy as np
 
 from mpitrain.base.array import Array
+from mpitrain.base.scalars import generator_of
 from mpitrain.collectives.catalogue import GraphLike
 from mpitrain.collectives.graph_weights import tree_from
 from mpitrain.errors import UsageError
@@ -62,7 +63,7 @@ class ADPSGD(OwnModels):
         self.window = world.window(layout.count, wide(dtype))  # the model of a passive rank, which the others reach
         self.locks = Locks(world)
         self.before = self.masters.copy()  # of a passive rank: its model as it last saw it in the window
-        self._partners, self._steps = np.random.default_rng([seed, world.rank]), 0
+        self._partners, self._steps = generator_of(seed, world.rank), 0
         self._show()
 
     def _take_graph(self, graph: GraphLike) -> None:

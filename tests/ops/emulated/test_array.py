@@ -152,7 +152,7 @@ IMPLICIT = (
 def test_nothing_crosses_unasked(crossing, text):
     with pytest.raises(TypeError) as error:
         crossing(xp.asarray(A))
-    assert str(error.value) == text
+    assert str(error.value) == text or str(error.value).endswith(f"set element ({text})")  # from Python 3.14 on
 
 
 @pytest.mark.parametrize("name", ["errstate", "vecdot", "insert", "random", "no_such_function"])
