@@ -1,12 +1,10 @@
 """Which products are computed on 16-bit integers: the large ones, inside `with Products("int16")`.
 
-A product is large by its shape alone. The time of the large ones is counted, so that a run can tell what it would gain
-by integers.
+A product is large by its shape alone.
 """
 
 import math
 from contextvars import ContextVar, Token
-from time import perf_counter
 from typing import Any
 
 import numpy as np
@@ -39,14 +37,12 @@ class Products:
 
     Attributes:
         on_integers: Whether they are computed on integers.
-        seconds: How long the compiled ones have taken.
-        side_seconds: The sum of each one's seconds times its shortest side.
+        has_had_any: Whether the compiled kernel has computed one on integers.
     """
 
     def __init__(self, precision: str):
         self.on_integers = precision == "int16" and not lack_of_integers()
-        self.seconds = 0.0
-        self.side_seconds = 0.0
+        self.has_had_any = False
         self._tokens: list[Token[Products | None]] = []
 
     def __enter__(self) -> None:
@@ -84,30 +80,22 @@ def stacked_product(
         out: (stack, rows..., columns).
     """
     products, rest = _CURRENT.get(), (out, bias, slope, activation, accumulate)
-    side = products and out.shape[-1] >= LEAST_SIDE and _shortest_side(a, b, out)
-    if not (products and side):
+    if not (products and products.on_integers and _is_large(a, b, out)):
         kernels.matmul(a, b, *rest, False)
-        return
-    if CAPTURE.get() is not None:  # each replay counts its time, too
+    elif CAPTURE.get() is not None:  # a record gets one call, with the copies inside it
         one_call(stacked_product, native.kernel_path().kernels, a, b, *rest, writes=[out, slope])
-        return
-    begun = perf_counter()
-    if products.on_integers:
-        kernels.integer_matmul(_with_runs(a, out.ndim - 2), _with_runs(b, b.ndim - 2), *rest)
     else:
-        kernels.matmul(a, b, *rest, False)
-    seconds = perf_counter() - begun
-    products.seconds += seconds
-    products.side_seconds += side * seconds
+        kernels.integer_matmul(_with_runs(a, out.ndim - 2), _with_runs(b, b.ndim - 2), *rest)
+        products.has_had_any = True
 
 
-def _shortest_side(a: np.ndarray, b: np.ndarray, out: np.ndarray) -> int:
-    """Return the shortest side of a large product, else 0. Windows of images count only if they need no copy."""
+def _is_large(a: np.ndarray, b: np.ndarray, out: np.ndarray) -> bool:
+    """Return whether all sides of a product are long. Windows of images count only if they need no copy."""
+    if out.shape[-1] < LEAST_SIDE:
+        return False
     if a.ndim == 3:
-        side = min(b.shape[1], *out.shape[1:])
-        return side if side >= LEAST_SIDE else 0
-    side = min(math.prod(out.shape[1:-1]), math.prod(b.shape[1:-1]), out.shape[-1])
-    return side if side >= LEAST_SIDE and _has_runs(a, out.ndim - 2) else 0
+        return min(b.shape[1], out.shape[1]) >= LEAST_SIDE
+    return min(math.prod(out.shape[1:-1]), math.prod(b.shape[1:-1])) >= LEAST_SIDE and _has_runs(a, out.ndim - 2)
 
 
 def _has_runs(factor: np.ndarray, outer_axes: int) -> bool:

@@ -19,7 +19,6 @@ from mpitrain.models import NUMBERS
 from mpitrain.ops import product_precision
 from mpitrain.ops.integer_matmul import integer_product
 from mpitrain.parallel import SHARDED
-from mpitrain.training.loop import integer_gain
 from mpitrain.training.loop.summary import digest
 
 PATH = next((path for path in INSTALLED if hasattr(load(path)[1], "integer_matmul")), "numpy")
@@ -137,33 +136,13 @@ def test_avx512_needs_vnni(monkeypatch):
     assert product_precision.lack_of_integers() == "the processor has AVX-512 without VNNI"
 
 
-@pytest.mark.thorough(except_for=["1.8181818181818181"])
-@pytest.mark.skipif(PATH == "numpy", reason="no kernel to time")
-@pytest.mark.parametrize(("share", "gain", "faster"), [(0.9, 2, 1 / 0.55), (0.9, 1.2, None), (0.3, 2, None)])
-def test_the_summary_names_the_option_by_amdahls_law(monkeypatch, tmp_path, share, gain, faster):
-    """The large products get that `share` of the steps' time, and the kernel on integers is `gain` times as fast."""
-    monkeypatch.setattr(integer_gain, "_speed_up", lambda side: gain)
-    trainer = trainer_of(SoloWorld(), "fp32", epochs=2)
-    trainer.step()
-    trainer._products.seconds += LIMIT  # before `fit`, so it does not count
-
-    class Timed(mpitrain.callbacks.Callback):
-        def after_step(self, run, done):
-            assert 0 < trainer._products.seconds < LIMIT
-            trainer._products.seconds = share * (done.ended - done.begun)
-
-    found = mpitrain.fit(trainer, tmp_path, callbacks=[Timed()]).get("gain_by_int16")
-    assert found == (faster and {"faster": pytest.approx(faster), "option": "precision='int16'"})
-
-
-@pytest.mark.skipif(PATH == "numpy", reason="no kernel to time")
+@pytest.mark.skipif(PATH == "numpy", reason="no kernel on integers")
 @pytest.mark.parametrize("batch", [8, BATCH])
 def test_the_summary_says_if_no_product_was_large(tmp_path, batch):
     with Trainer(
         SoloWorld(), network(), NUMBERS, samples(), lr=0.1, global_batch=batch, steps=1, precision="int16"
     ) as trainer:
         assert ("int16_unused" in mpitrain.fit(trainer, tmp_path)) == (batch == 8)
-    assert integer_gain._speed_up(131) > 0
 
 
 @pytest.mark.gate

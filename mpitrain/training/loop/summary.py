@@ -12,7 +12,7 @@ import numpy as np
 
 from mpitrain.base.messages.rank_names import numbered
 from mpitrain.base.messages.spelling import spelled
-from mpitrain.base.native import LOSS, kernel_path, kernel_threads
+from mpitrain.base.native import LOSS, compiled, kernel_path, kernel_threads
 from mpitrain.data.wording import counted
 from mpitrain.engines.agreement import (
     TREE,
@@ -26,13 +26,12 @@ from mpitrain.engines.agreement import (
     vector_from,
 )
 from mpitrain.models.task import Score, Task
-from mpitrain.ops.product_precision import lack_of_integers
+from mpitrain.ops.product_precision import LEAST_SIDE, lack_of_integers
 from mpitrain.parallel.mesh import INSIDE, REPLICAS, sides_of
 from mpitrain.parallel.strategies.catalogue import STRATEGIES
 from mpitrain.parallel.traffic import count_bytes
 from mpitrain.training.description.rules import BALANCE, broken
 from mpitrain.training.loop.display import print_listing
-from mpitrain.training.loop.integer_gain import about_integers, describe_integers
 from mpitrain.training.loop.results import beside_guessing, by_lead_time
 from mpitrain.training.loop.speed_hints import FEW_STEPS, about_speed, describe_graphs, describe_schedule
 from mpitrain.training.loop.time_shares import PARTS, SHARED_CORES, TOGETHER, WORTH_SHOWING, TimeShares
@@ -45,6 +44,8 @@ if TYPE_CHECKING:
 
 WORTH_A_HINT = 0.15
 """The share of a run's time that balancing must promise to save, for the summary to name it."""
+
+NO_LARGE_PRODUCT = f"no effect: no product of a step has {LEAST_SIDE} rows and columns, and that depth"
 
 
 def digest(trainer: BaseTrainer) -> str:
@@ -110,8 +111,8 @@ def summarise(
     elif slow := _slow_replica(trainer, spent):
         own["slow_replica"] = slow
     own |= about_speed(trainer, steps)
-    if network is None:
-        own |= about_integers(trainer, sum(steps))
+    if network is None and trainer.precision == "int16" and _has_had_no_integers(trainer) and sum(steps):
+        own["int16_unused"] = True
     if held_out is not None and held_out.expert_loads:
         own["expert_loads"] = dict(held_out.expert_loads)
     if held_out is not None and held_out.terms:
@@ -170,6 +171,11 @@ def summarise(
         "parameters_sha256": found,
         "details": None if held_out is None else held_out.details(trainer),
     }
+
+
+def _has_had_no_integers(trainer: BaseTrainer) -> bool:
+    """Return whether the compiled kernels have computed no product of a step on integers, on any rank. Collective."""
+    return first_rank(trainer.world, trainer._products.has_had_any or compiled() is None) is None
 
 
 def _own_scores(trainer: BaseTrainer, held_out: Evaluation | None, score: Score) -> dict[str, Any]:
@@ -331,7 +337,7 @@ def show(console: "Console", summary: dict[str, Any], folder: str, task: Task) -
         ("kernels", summary["kernels"] or ""),
         ("graphs", describe_graphs(summary)),
         ("schedule", describe_schedule(summary)),
-        ("int16", describe_integers(summary)),
+        ("int16", NO_LARGE_PRODUCT if summary.get("int16_unused") else ""),
         ("device", _device(summary)),
         ("parameters", f"{summary['parameters']:,}{frozen}{f', {alike}' if replicas else ''}"),
         ("parameter SHA-256", summary["parameters_sha256"][:16] + "..."),
