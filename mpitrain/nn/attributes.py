@@ -10,14 +10,17 @@ layer, is *foreign*: only its place is noted, and `restored` leaves there what t
 is a large container, such as a corpus or a vocabulary, for as long as a watch finds in it what it had at first.
 """
 
+import gc
+import io
 import json
 import marshal
+import pickle
 import random
 import sys
 import zlib
 from argparse import Namespace
 from collections import defaultdict, deque
-from collections.abc import Callable, Collection, Iterator, Mapping, MutableMapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, MutableMapping
 from contextlib import suppress
 from datetime import date, datetime, timedelta
 from decimal import Decimal
@@ -25,7 +28,7 @@ from enum import Enum
 from fractions import Fraction
 from functools import cache
 from hashlib import blake2b
-from itertools import chain
+from itertools import chain, count, repeat
 from operator import attrgetter, is_, methodcaller
 from pathlib import PosixPath
 from types import ModuleType, SimpleNamespace
@@ -138,6 +141,38 @@ def public_tree(tree: Any, name: str, in_lists: bool = True) -> Any:
 def digest_of(value: Any) -> str:
     """Return a hash of anything that JSON holds."""
     return blake2b(json.dumps(value).encode(), digest_size=7).hexdigest()
+
+
+class _StatePickler(pickle.Pickler):
+    """Writes the state of an object, never to be read. It takes the iterators of itertools, as Python 3.14 does not."""
+
+    def reducer_override(self, thing: Any) -> Any:
+        if type(thing).__module__ != "itertools":
+            return NotImplemented
+        parts = [one for one in gc.get_referents(thing) if not isinstance(one, type)]
+        return list, (), None, iter([repr(thing)] if isinstance(thing, count | repeat) else parts)
+
+
+def foreign_checksum(thing: Any) -> int | None:
+    """Return a checksum of all that a foreign object holds; None for a file, a lock or the like."""
+    with suppress(Exception):  # any error may come from a library's own way to be pickled
+        _StatePickler(written := io.BytesIO()).dump(thing)
+        return zlib.crc32(written.getbuffer())
+    return None
+
+
+def holds_iterator(objects: Iterable[Any]) -> bool:
+    """Return whether one of some objects is an iterator, whose place nothing can store and no checksum need show.
+
+    A closed file is none, nor is one to write to.
+    """
+    return any(isinstance(one, Iterator) and not _is_closed_or_output(one) for one in objects)
+
+
+def _is_closed_or_output(thing: Any) -> bool:
+    with suppress(AttributeError):  # it is no file
+        return bool(thing.closed or thing.writable())
+    return hasattr(thing, "write")
 
 
 def generator_state(value: Any) -> Any:

@@ -8,12 +8,8 @@ start, so a setting that no step changes stays the program's. Three things are s
     an optimiser within the object                 is followed
 """
 
-import pickle
-import zlib
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
 from itertools import count
-from types import GeneratorType
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -22,7 +18,16 @@ from mpitrain.base.array import Array, namespace
 from mpitrain.base.files.tensor_files import dtype_named
 from mpitrain.base.process.ownership import is_ours, package_of
 from mpitrain.errors import UsageError
-from mpitrain.nn.attributes import MISSING, Decoder, Digest, Encoded, Encoder, not_stored_by
+from mpitrain.nn.attributes import (
+    MISSING,
+    Decoder,
+    Digest,
+    Encoded,
+    Encoder,
+    foreign_checksum,
+    holds_iterator,
+    not_stored_by,
+)
 from mpitrain.ops.tape.traced import is_array
 from mpitrain.optim import Average, Optimiser
 from mpitrain.world import Work
@@ -118,12 +123,11 @@ def _detached(value: Encoded) -> Encoded:
 
 def _checksum(value: Any) -> int | None:
     """Return a number that changes with the state of a foreign object; None if it shows none."""
-    if isinstance(value, Work | GeneratorType):
+    if isinstance(value, Work) or holds_iterator([value]):
         return next(UNDER_WAY)
-    if not (callable(value) or isinstance(value, np.dtype | slice) or any(map(is_ours, type(value).__mro__))):
-        with suppress(Exception):  # whatever a lock, a file or a module raises
-            return zlib.crc32(pickle.dumps(value))
-    return None
+    if callable(value) or isinstance(value, np.dtype | slice) or any(map(is_ours, type(value).__mro__)):
+        return None
+    return foreign_checksum(value)
 
 
 def _has_state(tree: Any) -> bool:

@@ -1,10 +1,11 @@
 """What a program keeps in attributes comes back as it was: from JSON and arrays, and after a trial."""
 
 import enum
+import itertools
 import json
 import pickle
 import random
-from collections import Counter, OrderedDict, defaultdict, deque
+from collections import Counter, OrderedDict, UserDict, defaultdict, deque
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
@@ -16,7 +17,7 @@ import numpy as np
 import pytest
 
 from mpitrain import UsageError, nn
-from mpitrain.nn.attributes import Attributes, Decoder, Encoder
+from mpitrain.nn.attributes import Attributes, Decoder, Encoder, foreign_checksum, holds_iterator
 from mpitrain.nn.program_state import state_put_back
 from mpitrain.training.store.rank_states import pack, unpack
 
@@ -137,3 +138,27 @@ def test_a_weight_is_not_replaced_by_a_constant():
         model.gain = np.zeros(2)
     model.gain.values[""][...] = 0
     assert not model(np.ones((1, 2))).any()
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize(
+    "make",
+    [
+        itertools.count,
+        lambda: itertools.repeat(0, 9),
+        lambda: itertools.cycle("abc"),
+        lambda: itertools.islice(itertools.count(0.5), 9),
+        lambda: itertools.chain([1], range(9)),
+    ],
+)
+def test_a_checksum_shows_that_an_iterator_in_a_foreign_object_has_moved(make):
+    one, other = (UserDict(numbers=make()) for _ in range(2))
+    assert foreign_checksum(one) == foreign_checksum(other) is not None
+    next(one["numbers"])
+    assert foreign_checksum(one) not in (foreign_checksum(other), None)
+
+
+def test_a_file_is_an_iterator_only_while_it_is_open_to_read():
+    with open(__file__) as file:
+        assert holds_iterator([file]) and foreign_checksum(file) is None
+    assert not holds_iterator([file])

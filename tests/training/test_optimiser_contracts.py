@@ -282,10 +282,11 @@ def test_a_setting_that_no_step_changes_stays_the_programs(tmp_path):
     ("start", "change"),
     [
         (itertools.count(1), lambda kept, _: next(kept) and kept),
+        (itertools.cycle([1]), lambda kept, _: next(kept) and kept),
         ((number for number in itertools.count(1)), lambda kept, _: next(kept) and kept),
         (None, lambda kept, _: kept or optim.SGD(np.zeros(2))),
     ],
-    ids=["iterator", "generator", "late_optimiser"],
+    ids=["iterator", "cycle", "generator", "late_optimiser"],
 )
 def test_state_that_no_checkpoint_can_hold_is_refused_in_the_first_step(start, change):
     with pytest.raises(UsageError, match=r"^Keeping: self\._kept changes, and no checkpoint can hold it: expected"):

@@ -16,12 +16,11 @@
 On another mesh, a generator that was a rank's own gets a new seed, since no rank may draw the numbers of another.
 """
 
-import pickle
 import random
 import sys
 from collections import deque
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -33,14 +32,23 @@ from mpitrain.data.samples.adapters import DatasetSamples, Stream
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
 from mpitrain.models.function_loss import FunctionLoss
-from mpitrain.nn.attributes import Attributes, Decoder, Encoded, Encoder, digest_of, not_stored_by
+from mpitrain.nn.attributes import (
+    Attributes,
+    Decoder,
+    Encoded,
+    Encoder,
+    digest_of,
+    foreign_checksum,
+    holds_iterator,
+    not_stored_by,
+)
 from mpitrain.nn.container import descendants
 from mpitrain.nn.layer_attributes import holders_in
 from mpitrain.training.loop.callbacks import Callback
 from mpitrain.training.loop.hooks import Hooks
 from mpitrain.training.loop.kept_attributes import KeptAttributes
 from mpitrain.training.loop.set_by_callbacks import SetByCallbacks
-from mpitrain.training.loop.stream_state import StreamState, holds_iterator, watches_of
+from mpitrain.training.loop.stream_state import StreamState, watches_of
 from mpitrain.training.store.checkpoint import PROGRAM
 from mpitrain.training.store.rank_states import RankState, read_by_rank, stored_by_rank
 from mpitrain.training.store.saved_state import SavedState
@@ -306,15 +314,14 @@ def _global_generators() -> dict[str, Any]:
 
 
 def _foreign_objects(layers: Mapping[str, Attributes]) -> dict[str, list[int]]:
-    """Return, for each attribute of some layers, a hash of each object of a library in it that can be pickled."""
+    """Return, for each attribute of some layers, the checksum of each object of a library in it."""
     found = dict[str, list[int]]()
     for path, watch in layers.items():
         for name in watch.names():
             for one in watch.walked([name]).foreign:
-                if owner_of(type(one)) in (Owner.LIBRARY, Owner.PYTHON) and not isinstance(one, np.memmap):
-                    with suppress(Exception):  # any error may come from a library's own way to be pickled
-                        checksum = hash(pickle.dumps(one))
-                        found.setdefault(f"{path or 'the model'}: self.{name}", []).append(checksum)
+                is_of_library = owner_of(type(one)) in (Owner.LIBRARY, Owner.PYTHON) and not isinstance(one, np.memmap)
+                if is_of_library and (checksum := foreign_checksum(one)) is not None:
+                    found.setdefault(f"{path or 'the model'}: self.{name}", []).append(checksum)
     return found
 
 

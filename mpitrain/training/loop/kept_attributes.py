@@ -4,9 +4,7 @@ They get what the training has changed, and keep what the program sets now. A re
 something that no checkpoint can hold, since it would train otherwise than a run that has never stopped.
 """
 
-import pickle
 import time
-import zlib
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta
@@ -14,11 +12,20 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.nn.attributes import MISSING, Attributes, Decoder, Digest, Encoded, Encoder, public_tree
+from mpitrain.nn.attributes import (
+    MISSING,
+    Attributes,
+    Decoder,
+    Digest,
+    Encoded,
+    Encoder,
+    foreign_checksum,
+    holds_iterator,
+    public_tree,
+)
 from mpitrain.nn.container import descendants, joined
 from mpitrain.nn.layer import Layer
 from mpitrain.training.loop.run import Run
-from mpitrain.training.loop.stream_state import holds_iterator
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.world import World
 
@@ -110,7 +117,7 @@ class KeptAttributes:
         for name in self.watch.names():
             foreign = self.watch.walked([name]).foreign
             new = list(filter(self._is_new, foreign))
-            is_data = any(callable(one) or _checksum(one) is not None for one in new)
+            is_data = any(callable(one) or foreign_checksum(one) is not None for one in new)
             has_moved = self._checksums_of_tables(foreign) != self._tables.get(name, [])
             has_iterator = holds_iterator(one for one in foreign if not hasattr(one, "execute"))  # a cursor
             if (new and has_progress) or is_data or has_moved or has_iterator:
@@ -121,7 +128,7 @@ class KeptAttributes:
         """Return a checksum of each table or array of a library among the `foreign` objects of a callback."""
         if self._trained is None:
             return []
-        return [checksum for one in filter(_holds_numbers, foreign) if (checksum := _checksum(one)) is not None]
+        return [one for one in map(foreign_checksum, filter(_holds_numbers, foreign)) if one is not None]
 
     def _arrays_of_models(self) -> dict[str, dict[str, np.ndarray]]:
         """Return the weights and buffers of the models that a callback holds and no trainer trains, by attribute."""
@@ -179,13 +186,6 @@ def _holds_numbers(thing: Any) -> bool:
     with suppress(TypeError, ValueError, BufferError), memoryview(thing):
         return True
     return hasattr(type(thing), "shape")
-
-
-def _checksum(thing: Any) -> int | None:
-    """Return a checksum of all that an object holds; None for a file, a lock or the like."""
-    with suppress(Exception):  # any error may come from a library's own way to be pickled
-        return zlib.crc32(pickle.dumps(thing))
-    return None
 
 
 def clocks() -> tuple[float, ...]:

@@ -6,7 +6,7 @@ of an iterator, shows at a resume: the first batch comes again. The batches of t
 
 import pickle
 import zlib
-from collections.abc import Callable, Iterable, Iterator, MutableMapping
+from collections.abc import Callable, Iterator, MutableMapping
 from contextlib import suppress
 from functools import partial
 from types import CodeType, FunctionType, MethodType
@@ -14,7 +14,7 @@ from typing import Any
 
 from mpitrain.base.process.ownership import Owner, is_ours, owner_of, package_of
 from mpitrain.engines.agreement import first_rank
-from mpitrain.nn.attributes import Attributes, not_stored_by
+from mpitrain.nn.attributes import Attributes, holds_iterator, not_stored_by
 
 
 class Variables(MutableMapping[str, Any]):
@@ -92,17 +92,6 @@ def watches_of(function: Any, start: str = "next_batch", skipped: Any = ()) -> d
             watches[path + kind] = Attributes(space, omitted | others, package)
             waiting += [(f"{path}.{name}", space[name]) for name in watches[path + kind].names()]
     return watches
-
-
-def holds_iterator(objects: Iterable[Any]) -> bool:
-    """Return whether one of some objects is an iterator, whose place nothing can store. A file to write to is none."""
-    return any(isinstance(one, Iterator) and not _takes_writes(one) for one in objects)
-
-
-def _takes_writes(thing: Any) -> bool:
-    with suppress(AttributeError, ValueError):  # it is no file, or a closed one
-        return bool(thing.writable())
-    return hasattr(thing, "write")
 
 
 class StreamState:
