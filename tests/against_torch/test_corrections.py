@@ -168,3 +168,26 @@ def test_a_topology_is_the_graph_of_the_strategy(tmp_path):
     np.testing.assert_allclose(looped(tmp_path, "gossip", SGD, topology=edges), wanted, atol=1e-12)
     with pytest.raises(UsageError, match="topology='graph#"):
         looped(tmp_path, "gossip", SGD, topology="ring")
+
+
+@pytest.mark.parametrize("repairs", [False, True])
+@pytest.mark.parametrize("options", [{"strategy": "gossip"}, {"strategy": "tracking"}, {"compress": "bf16"}], ids=str)
+def test_one_gradient_that_is_not_finite_leaves_no_trace(tmp_path, options, repairs):
+    """The loop skips that step, or repairs its gradient. All ranks still end at the minimum of the mean loss."""
+
+    def program(world):
+        model = torch.nn.ParameterList([torch.zeros(2)])
+        optimiser = torch.optim.SGD(model.parameters(), lr=0.3)
+        state = State(tmp_path, world=world, progress="none", model=model, optimiser=optimiser)
+        for number, step in enumerate(state.steps(torch.zeros(120), global_batch=2, **options)):
+            for _ in step:
+                loss = (model[0] - 2 * world.rank).square().sum() / 2
+                step.backward(loss + (model[0][0].abs().sqrt() if number == world.rank == 0 else 0))
+            if repairs:
+                model[0].grad.nan_to_num_()
+            if model[0].grad.isfinite().all():
+                optimiser.step()
+            optimiser.zero_grad()
+        return model[0].detach().numpy()
+
+    np.testing.assert_allclose(virtual.run(program, 2).results, 1, atol=0.01)

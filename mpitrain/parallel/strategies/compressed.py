@@ -42,13 +42,16 @@ class CompressedGradients(Strategy):
 
     def step(self, lr: float) -> tuple[Exchanged, bool]:
         update, scale = self.update, self.update.scale
-        overflows = update.loss_scale is not None and not update.are_finite(self.gradients)
+        overflows = not update.are_finite(self.gradients)
         arrived = self.world.now()
         sums = np.array([*map(float, self.sums), *self.asked, overflows], np.float64)
         loss_sum, score_sum, *asked, overflows = self.world.allreduce(sums).tolist()
         finite = math.isfinite(loss_sum)
-        if overflows:  # all ranks skip the step, and the error stays finite
+        if overflows and update.loss_scale is not None:  # all ranks skip the step
             self.gradients[...] = math.inf
+        elif overflows:  # a PyTorch loop may skip the step or repair the sum, so the error must stay finite
+            with np.errstate(over="ignore", invalid="ignore"):
+                self.world.allreduce(self.gradients)
         elif finite:
             gradients = widened(self.gradients)
             self.feedback.average(gradients, self.world.size)

@@ -23,6 +23,7 @@ from mpitrain.parallel.strategies.corrections import CorrectingGossip
 from mpitrain.torch.loop.batch_norm import GossipedNorms, norms_among
 from mpitrain.torch.loop.exchange import FlatVectors, StrategyExchange, Tensors, UsersUpdate
 from mpitrain.torch.loop.objects import Objects, parameters_of
+from mpitrain.torch.loop.values import as_real
 from mpitrain.world import World
 
 
@@ -143,6 +144,7 @@ class CorrectedExchange(StrategyExchange):
             self._limit_step(optimiser, scale)
         for name in (self._corrected - self._summed).intersection(map(self._names.get, parameters_of(optimiser))):
             self._summed.add(name)
+            as_real(self._gradients[name]).nan_to_num_(0, 0, 0)  # the program may have repaired its `.grad`
             self._gradient_sums[name].add_(self._gradients[name])
 
     def _limit_step(self, optimiser: Any, scale: float) -> None:

@@ -58,6 +58,9 @@ class UsersUpdate:
             self.applied.append((gradients, lr))
         return True
 
+    def are_finite(self, gradients: np.ndarray) -> bool:
+        return bool(np.isfinite(gradients).all())
+
     def state(self) -> dict[str, np.ndarray]:
         return {}
 
