@@ -362,6 +362,7 @@ class PowerSGD(Compressor):
                 self.others.append(slot.span)
         self.rank = rank
         self.rights = random.standard_normal(sum(rank * columns for _, (_, columns) in self.matrices), np.float32)
+        self._first_rights = self.rights.copy()
 
     def pack(self, vector: Array) -> Array:
         return (
@@ -394,7 +395,9 @@ class PowerSGD(Compressor):
 
     def _factors(self, vector: Array, combined: Callable[[Array], Array]) -> tuple[Array, Array]:
         """All left ones, with what is no matrix behind them, and all right ones."""
-        self.rights = namespace(vector).asarray(self.rights)
+        self.rights, self._first_rights = map(namespace(vector).asarray, (self.rights, self._first_rights))
+        for right, first in zip(self._cut(self.rights, 1), self._cut(self._first_rights, 1), strict=True):
+            right += first * ~right.any(axis=0)  # a gradient of 0 leaves zeros, from which the iteration finds nothing
         pairs = [vector[span].reshape(shape) for span, shape in self.matrices]
         lefts = [
             reproducible_product(matrix, right) for matrix, right in zip(pairs, self._cut(self.rights, 1), strict=True)

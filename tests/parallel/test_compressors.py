@@ -95,6 +95,16 @@ def test_power_iteration_finds_a_matrix_of_low_rank():
     np.testing.assert_allclose(rest, 0, atol=1e-4)
 
 
+def test_power_iteration_finds_a_matrix_after_a_gradient_of_zero():
+    """As that of an embedding is whose first tokens never occur, behind a head that begins as zeros."""
+    flat, compressor = np.zeros(COUNT, np.float32), PowerSGD(LAYOUT, 0)
+    compressor.pack(flat)
+    span, shape = compressor.matrices[0]
+    flat[span].reshape(shape)[-2:] = vector(0)[: 2 * shape[1]].reshape(2, -1)
+    compressor.add(compressor.pack(flat), flat, -1.0)
+    np.testing.assert_allclose(flat, 0, atol=1e-4)
+
+
 def test_signs_have_the_mean_size_of_their_parameter():
     sent = np.zeros(COUNT, np.float32)
     compressor = Sign(LAYOUT, 0)
