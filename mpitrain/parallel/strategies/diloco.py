@@ -100,6 +100,7 @@ class DiLoCo(OwnModels):
         else:
             raise UsageError(f"diloco(graph={self._gossip.name}): expected the compressor topk, or none", agreed=True)
         self._under_way: list[Work] = []
+        self._pulls: list[Array] = []  # of the fragment under way; loaded weights may replace `start` meanwhile
         self._is_new = True  # it has not taken the step before the next one
 
     def begin(self, step: int) -> None:
@@ -133,11 +134,13 @@ class DiLoCo(OwnModels):
         """Start to exchange the fragment that is due before this `step`."""
         fragment = self._due(step)
         assert fragment is not None
+        self._pulls = []
         for span in self.fragments[fragment]:
             self.sent[span] = self.masters[span]
             self.message[span] = self.start[span] - self.sent[span]
             if self._gossip is not None:
-                self.message[span] -= self._pull * self.start[span]
+                self._pulls.append(self._pull * self.start[span])
+                self.message[span] -= self._pulls[-1]
                 work = self.world.start_gossip(self.message[span], step // self.every, algorithm=self._gossip)
                 self._under_way.append(work)
         if self.feedback is not None:
@@ -151,7 +154,7 @@ class DiLoCo(OwnModels):
         for span in self.fragments[fragment]:
             difference, velocity, start = self.message[span], self.velocity[span], self.start[span]
             if self._gossip is not None:
-                difference += self._pull * start
+                difference += self._pulls.pop(0)
             velocity *= self.momentum
             velocity += difference
             drop_tiny(velocity)
