@@ -13,6 +13,7 @@ from typing import Any
 from mpitrain.base.messages.spelling import spelled
 from mpitrain.base.process.assignments import parameters_of
 from mpitrain.base.process.lazy_names import LazyTable
+from mpitrain.base.process.ownership import is_ours
 from mpitrain.collectives.catalogue import listed
 from mpitrain.collectives.graphs import is_graph_file
 from mpitrain.collectives.source_lines import in_words, line_raised
@@ -51,6 +52,8 @@ WITH_TOPK = LazyTable[type[Strategy]](diloco="parallel.strategies.sparse_loco:Sp
 
 NOT_THEIRS = ("seed", "algorithm", "bucket_bytes")
 """Options that the run has, and gives to its strategy."""
+
+TRUTHS = {"true": True, "false": False, "1": True, "0": False}
 
 
 def strategy_named(text: str, compress: str | None = None) -> partial[Strategy]:
@@ -149,10 +152,11 @@ def _options(option: str, text: str, maker: Callable[..., Any], given: Mapping[s
         default: Any = known[name]
         kind = type(default)
         try:
-            number = found[name] = kind(value)
-        except ValueError:
-            raise UsageError(f"{spelled(option, text)}: {name}={value}: expected a number such as {default}") from None
-        if kind is str:
+            number = found[name] = TRUTHS[value.lower()] if kind is bool else kind(value)
+        except (ValueError, KeyError):
+            expected = "true or false" if kind is bool else f"a number such as {default}"
+            raise UsageError(f"{spelled(option, text)}: {name}={value}: expected {expected}") from None
+        if kind is str or not is_ours(inspect.getattr_static(maker, "__init__")):  # only our defaults show a range
             continue
         least, most = (1 if kind is int and default else 0), (1 if kind is float and default < 1 else math.inf)
         if not least <= number <= most:

@@ -224,6 +224,17 @@ def test_a_strategy_from_a_file_of_ones_own(tmp_path):
         strategy_named(f"{path}:Other")
 
 
+def test_the_parameters_of_a_custom_strategy_are_what_was_typed(tmp_path):
+    path = tmp_path / "mine.py"
+    path.write_text(
+        "from mpitrain.parallel import OwnModels\n"
+        "class Mine(OwnModels):\n    def __init__(self, *given, late=True, mu=0.01, warm=5, **options): ...\n"
+    )
+    assert strategy_named(f"{path}(late=False, mu=10, warm=0)").keywords == {"late": False, "mu": 10, "warm": 0}
+    assert strategy_named(f"{path}(late=true)").keywords == {"late": True}
+    assert refused(strategy_named, f"{path}(late=off)").endswith("late=off: expected true or false")
+
+
 OWN = """
 from mpitrain.parallel.strategies.own_models import OwnModels
 
