@@ -284,7 +284,8 @@ _of_table = lru_cache(maxsize=64)(of_table)  # a program may give its graph anew
 @lru_cache(maxsize=64)
 def _of_nodes(nodes: tuple[Any, ...], edges: tuple[tuple[Any, Any], ...], is_directed: bool) -> Round:
     """Return the round of a graph of networkx. Its nodes are the ranks in sorted order, if they have one."""
+    are_numerals = all(isinstance(node, str) and node.isdecimal() for node in nodes)  # as networkx reads a file
     with suppress(TypeError):
-        nodes = tuple(sorted(nodes))
+        nodes = tuple(sorted(nodes, key=int if are_numerals else None))
     ranks = {node: rank for rank, node in enumerate(nodes)}
     return of_edges(((ranks[a], ranks[b]) for a, b in edges), is_directed, len(nodes))

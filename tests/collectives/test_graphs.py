@@ -134,6 +134,12 @@ def test_an_undirected_graph_gets_metropolis_weights_in_any_form(given):
     assert_close(proved(given), metropolis(KITE))
 
 
+def test_the_nodes_that_networkx_reads_from_a_file_keep_their_numbers():
+    chain = nx.path_graph(12)
+    read = nx.parse_edgelist(nx.generate_edgelist(chain))  # its nodes are texts, and "10" < "2"
+    assert_close(mixed(mpitrain.prove(read, ranks=12).schedule), metropolis(chain))
+
+
 @pytest.mark.parametrize("given", [ARROWS, nx.to_numpy_array(ARROWS), push_sum(ARROWS)], ids=["graph", "edges", "own"])
 def test_a_directed_graph_gets_push_sum(given):
     assert not mpitrain.prove(given).mean
