@@ -1,6 +1,9 @@
 """No held-out row and no target is trained on, and new data are read as the run's were, or refused."""
 
+import itertools
+import re
 import shlex
+from zipfile import ZipFile
 
 import numpy as np
 import pandas as pd
@@ -202,3 +205,63 @@ def test_dates_and_shares_that_can_be_misread(tmp_path):
         np.testing.assert_array_equal(found, (dates - pd.Timestamp(0)).days)
     shares = [f"{n}%" if n % 3 else n / 100 for n in range(5, 95)]
     assert "column p" in refused(load, saved(frame(p=shares), tmp_path / "a.csv"))
+
+
+def test_new_groups_are_no_other_coding(tmp_path):
+    schema = load(saved(frame(site=[*"ABCDEFGH"]), tmp_path / "train.csv")).schema
+    path = saved(frame(30, 1, site=[*"IJ"]), tmp_path / "test.csv")
+    expected = np.c_[frame(30, 1)[["a", "b"]], np.zeros((30, 8))]
+    np.testing.assert_array_equal(inputs(path, schema), expected)
+    np.testing.assert_array_equal(load(tmp_path).test_inputs[:], expected)
+
+
+def test_gaps_that_only_held_out_files_have_get_no_input(tmp_path):
+    saved(frame(c=[1.5, 2.5], d=[1.5, None]), tmp_path / "train.csv")
+    saved(frame(20, 1, c=[1.5, None], d=[1.5]), tmp_path / "test.csv")
+    assert [column.gaps for column in load(tmp_path).schema.columns] == [False, False, False, True]
+
+
+def test_a_missing_category_is_the_same_in_each_spelling(tmp_path):
+    rows = frame(c=["K", None, "Na"])
+    of_r, of_pandas = saved(rows, tmp_path / "r.csv", na_rep="NA"), saved(rows, tmp_path / "a.parquet")
+    for path in (of_r, of_pandas):
+        for new in (predicted(other, load(path).schema) for other in (of_r, of_pandas)):
+            np.testing.assert_array_equal(new.test_inputs[:][:, 2:], pd.get_dummies(rows.c))
+            assert "does not know" not in str(new.report.notes)
+    for options in ({"edition": 3}, {"categories": "c"}):
+        kept = inputs(of_r, load(of_r, **options).schema)
+        np.testing.assert_array_equal(kept[:, 2:], pd.get_dummies(rows.c.fillna("NA")))
+
+
+@pytest.mark.parametrize("first", [np.arange(200) % 7, np.arange(200) + 0.5])
+def test_a_header_that_lacks_a_name_shifts_no_columns(tmp_path, first):
+    rows = frame().assign(a=first, more=1)
+    path = tmp_path / "a.csv"
+    path.write_text("a,b,y\n" + rows.to_csv(index=False, header=False))
+    assert "line 2 has 4 cells" in refused(load, path)
+    saved(rows, path, index=True, index_label=False)  # as R writes its row names
+    np.testing.assert_array_equal(inputs(path, load(path).schema), rows[["a", "b", "more"]])
+
+
+def test_numbered_columns_beside_a_named_one_have_a_header(tmp_path):
+    rows = pd.DataFrame(np.random.default_rng(0).random((50, 6)).round(3), [f"team {n}" for n in range(50)])
+    path = saved(rows, tmp_path / "a.csv", index=True, index_label="name")
+    np.testing.assert_array_equal(inputs(path, load(path, target="5").schema), rows.iloc[:, :5])
+
+
+@pytest.mark.parametrize("values", [[0], [0, 1]])
+def test_formulas_of_a_workbook_that_asks_to_be_computed_again(tmp_path, values):
+    path, stored = tmp_path / "b.xlsx", itertools.cycle(values)
+    with ZipFile(saved(frame(c=["=1*(A2>5)"]), tmp_path / "a.xlsx")) as source, ZipFile(path, "w") as copy:
+        assert b'fullCalcOnLoad="1"' in source.read("xl/workbook.xml")
+        for name in source.namelist():
+            copy.writestr(name, re.sub(rb"<v ?/>|<v></v>", lambda _: b"<v>%d</v>" % next(stored), source.read(name)))
+    if any(values):
+        np.testing.assert_array_equal(inputs(path, load(path).schema)[:, 2], np.resize(values, 200))
+    else:
+        assert "column c has formulas that were never computed" in refused(load, path)
+
+
+def test_a_remedy_can_be_typed(tmp_path):
+    path = saved(frame(**{"first seen": [*range(30), "16a"]}), tmp_path / "a.csv")
+    assert shlex.split(refused(load, path))[-2:] == ["--categories", "first seen"]

@@ -64,6 +64,7 @@ class Rules(NamedTuple):
     keeps_cells_whole: bool = True  # line ends in a workbook, any bytes in Parquet; a lone quote joins no rows
     trusts_typed_cells: bool = True  # a float of JSON or a workbook has a decimal point; merged cells fill their rows
     learns_from_training_files: bool = True  # a category or column that only held-out files fill is no input
+    knows_missing_categories: bool = True  # NA among an input's categories is an empty cell, as pandas saves it
     keeps_empty_rows: bool = False  # between others; only `predict` does, so that its answers stay beside their rows
     skips_spark_files: bool = True  # those whose name or folder begins with _
     finds_rating_columns: bool = True  # by their names; not the first three
@@ -87,6 +88,7 @@ BEFORE_EDITION: dict[int, dict[str, Any]] = {
         "skips_comments": False,
         "trusts_typed_cells": False,
         "learns_from_training_files": False,
+        "knows_missing_categories": False,
     },
     3: {
         "splits_at_any_level": False,

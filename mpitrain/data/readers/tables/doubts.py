@@ -8,7 +8,7 @@ from itertools import starmap
 import numpy as np
 
 from mpitrain.data.loading.fitting import numbers_of
-from mpitrain.data.readers.tables.cells import FEW_CLASSES, number_text, numbers
+from mpitrain.data.readers.tables.cells import FEW_CLASSES, NO_CLASS, number_text, numbers
 from mpitrain.data.readers.tables.columns import ID_NAME, NO_NAME, Profile, is_row_name
 from mpitrain.data.readers.tables.dates import END_OF_TIME, SHORT_YEAR, holds_numbers, may_be_serial
 from mpitrain.data.readers.tables.extents import Extent
@@ -59,7 +59,8 @@ def refuse_doubts(
 def refuse_other_coding(table: Table, known: Mapping[int, Column], prepared: Prepared) -> None:
     """Raise `UsageError` if new data or held-out files have only cells in a column that would count as missing.
 
-    So it is with M and F for male and female, or yes and no for 1 and 0. The inputs are `known` by their places.
+    So it is with M and F for male and female, or yes and no for 1 and 0; but not with a few new sites or subjects,
+    where the training had many. The inputs are `known` by their places.
     """
     request, is_new = table.request, table.request.purpose != "train"
     if not (is_new or (request.schema is None and prepared.parts[1:] and request.rules.refuses_doubts)):
@@ -68,9 +69,9 @@ def refuse_other_coding(table: Table, known: Mapping[int, Column], prepared: Pre
     for at, column in known.items():
         if column.kind == "category":
             cells = Counter(prepared.categories[at]) - Counter({} if is_new else prepared.trained[at])
-            is_other = (
-                len(cells) <= len(column.values) <= FEW_CLASSES and (numbers_of([*cells], column.values) < 0).all()
-            )
+            cells = Counter({cell: count for cell, count in cells.items() if cell not in NO_CLASS})
+            are_as_many = len(cells) <= len(column.values) <= min(FEW_CLASSES, 2 * len(cells) - 1)
+            is_other = are_as_many and (numbers_of([*cells], column.values) < 0).all()
         else:
             cells = Counter(prepared.words[at])
             is_other = prepared.missing[at] - (0 if is_new else prepared.trained_missing[at]) == rows

@@ -18,7 +18,7 @@ from mpitrain.data.loading.assemble import Found, assemble
 from mpitrain.data.loading.cache import SMALL
 from mpitrain.data.loading.fitting import numbers_of
 from mpitrain.data.loading.request import Request
-from mpitrain.data.readers.tables.cells import FEW_CLASSES
+from mpitrain.data.readers.tables.cells import FEW_CLASSES, NO_CLASS
 from mpitrain.data.readers.tables.columns import ID_NAME, TIME_NAME
 from mpitrain.data.readers.tables.doubts import is_in_doubt, quantities_of, refuse_other_coding, refuse_target_as_input
 from mpitrain.data.readers.tables.extents import Extent
@@ -71,11 +71,11 @@ def read_features(table: Table) -> Labelled:
     if not places:
         why = "".join(f"; {note}" for note in request.notes if "is left out" in note)
         raise UsageError(f"{table.source.path}: no column to learn from, expected one besides the target{why}")
-    found = [(columns[at], trained[at], prepared.missing[at]) for at in places]
-    gaps = [f"{count:,} of {column.name}" for column, _, count in found if count]
+    gaps = [f"{prepared.missing[at]:,} of {columns[at].name}" for at in places if prepared.missing[at]]
     if gaps and (schema is None or request.purpose != "train"):
         request.note(f"missing cells: {listed(gaps, 6)}")
-    known = schema.columns if schema else tuple(_learnt(table, *about) for about in found)
+    missing = prepared.trained_missing if is_split else prepared.missing
+    known = schema.columns if schema else tuple(_learnt(table, columns[at], trained[at], missing[at]) for at in places)
     refuse_other_coding(table, dict(zip(places, known, strict=True)), prepared)
     if schema is None and len(places) > 1 and request.rules.refuses_doubts:
         refuse_target_as_input(table, {at: columns[at] for at in places}, targets, prepared)
@@ -223,7 +223,10 @@ def _note_new_columns(table: Table, schema: Schema, targets: Sequence[Column]) -
 def _learnt(table: Table, column: Column, counts: dict[str, int], missing: int) -> Column:
     """Return a column with the categories that the network gets an input for: all, or the most frequent."""
     values, request = list(counts), table.request
-    if len(values) > MOST_CATEGORIES and column.name not in table.resolved("--categories", request.options.categories):
+    keeps_all = column.name in table.resolved("--categories", request.options.categories)
+    if request.rules.knows_missing_categories and not keeps_all:
+        values = [value for value in values if value not in NO_CLASS] or values
+    if len(values) > MOST_CATEGORIES and not keeps_all:
         frequent = set(sorted(values, key=lambda value: -counts[value])[:MOST_CATEGORIES])
         request.note(
             f"column {column.name}: of {len(values):,} categories the {MOST_CATEGORIES:,} most frequent are told "
@@ -236,7 +239,9 @@ def _learnt(table: Table, column: Column, counts: dict[str, int], missing: int) 
 def _lookup(request: Request, column: Column, counts: dict[str, int]) -> np.ndarray:
     """Return the network's number of each category in the file, and -1 for those that it does not know."""
     numbers = numbers_of(list(counts), column.values)
-    unknown = [value for value, number in zip(counts, numbers.tolist(), strict=True) if number < 0]
+    absent = NO_CLASS if request.rules.knows_missing_categories and NO_CLASS.isdisjoint(column.values) else ()
+    numbers[[value in absent for value in counts]] = -1  # NA is not Na
+    unknown = [value for value, number in zip(counts, numbers, strict=True) if number < 0 and value not in absent]
     if unknown and request.schema is not None:
         request.note(
             f"column {column.name}: {counted(sum(counts[value] for value in unknown), 'cell')} of a category that the "

@@ -155,7 +155,7 @@ def layout_of(
     if bare != text:
         rows = _with_commented_rows(path, rows, text, layout, names, options.header)
     titles = _titles(path, rows, layout, names) if rules.skips_comments and options.header is None else []
-    first, has_header = _first_row(path, rows, width, options.header, names, titles)
+    first, has_header = _first_row(path, rows, width, options.header, names, titles, rules)
     if first > 0 and not (first == 1 and rows[0].cells[0].startswith("sep=")):
         start = shortened(rows[0].cells[0], 40)
         notes.append(
@@ -168,7 +168,8 @@ def layout_of(
     header[0] = header[0].removeprefix("#").strip() or header[0]  # as numpy.savetxt writes it
     if separator == SPACES and header[0] == "#" and len(header) == width + 1:
         del header[0]
-    if len(header) == width - 1 and all(row.cells[-1].strip() for row in body):  # R writes no name for its row names
+    lacks_a_name = len(header) == width - 1 and all(row.cells[-1].strip() for row in body)
+    if lacks_a_name and (not rules.refuses_doubts or _have_row_names(body)):
         header.insert(0, "")
     layout = layout._replace(names=header, has_header=True, skipped=rows[first].end)
     if _are_units(rows[first + 1 :], width):
@@ -176,6 +177,12 @@ def layout_of(
         notes.append(f"{path.name}: line {end} is taken for a row of units: {listed(units, 5)}")
         return layout._replace(skipped=end, units=units)
     return layout
+
+
+def _have_row_names(rows: Sequence[Row]) -> bool:
+    """Return whether the first cells may be R's row names, which the header omits: they differ, and are no decimals."""
+    names = [row.cells[0] for row in rows]
+    return len(set(names)) == len(names) and not all(re.fullmatch(r"-?\d*[.,]\d+([eE].*)?", name) for name in names)
 
 
 def _with_commented_rows(
@@ -324,7 +331,7 @@ def _filled(cells: Sequence[str]) -> int:
 
 
 def _first_row(
-    path: Path, rows: list[Row], width: int, header: int | None, names: set[str], titles: Sequence[Row]
+    path: Path, rows: list[Row], width: int, header: int | None, names: set[str], titles: Sequence[Row], rules: Rules
 ) -> tuple[int, bool]:
     """Return the place of the table's first row among `rows`, and whether it is a header."""
     if header is not None:
@@ -352,7 +359,8 @@ def _first_row(
             return place, True
         if len(cells) == width:
             there = [cells[column] for column in numeric if not is_missing(cells[column])]
-            counts = [cell.strip() for cell in cells if cell.strip()]
+            beside_names = rules.refuses_doubts and len(there) > 4  # fewer may count by chance
+            counts = [cell.strip() for cell in (there if beside_names else cells) if cell.strip()]
             if candidate is None and len(counts) > 2 and counts == [str(n) for n in range(len(counts))]:
                 return place, True  # as pandas names the columns of an array
             if there and all(map(_is_number, there)) and candidate is None and few and not any(repeats(place)):

@@ -12,6 +12,7 @@ reported to the caller, who may have judged the column by a sample.
 
 import json
 import os
+import shlex
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from itertools import zip_longest
@@ -372,7 +373,8 @@ class Parser:
 
 def _misfit(column: Column, text: str, is_target: bool) -> str:
     """Return what to say of a cell that is not what its column holds."""
-    remedy = "remove the row" if is_target else f"train with --ignore {column.name} or --categories {column.name}"
+    name = shlex.quote(column.name)
+    remedy = "remove the row" if is_target else f"train with --ignore {name} or --categories {name}"
     if column.kind == "number" and not column.spelling and cells.number(text, ",") is not None:
         remedy = "name the decimal mark with --decimal . or --decimal ,"
     like = EXAMPLES.get(column.spelling, "") + f" {column.unit}" * bool(column.unit)

@@ -5,6 +5,7 @@ is left open by it, is settled by all cells of that column, and the reader start
 """
 
 import re
+import shlex
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cache, partial
@@ -395,7 +396,7 @@ class Table:
             self.check_plain([*self.resolved("--target", self.request.options.target), *USUAL])
             raise UsageError(
                 f"{self.source.path}: column {name} holds {self.source.nested[place]}, expected numbers, dates or "
-                f"text; leave it out with --ignore {name}"
+                f"text; leave it out with --ignore {shlex.quote(name)}"
             )
         for source, _ in self.files:
             if source.uncomputed and self._find_place(source, name) in source.uncomputed:

@@ -35,7 +35,9 @@ TAG = 500  # bytes of memory for a tag of XML in a tree
 
 BOOK = "xl/workbook.xml"
 MERGED = re.compile(rb'mergeCell ref="([A-Z]{1,3})(\d+):[A-Z]+(\d+)"')
-UNCOMPUTED = rb'<c r="([A-Z]{1,3})\d+"(?![^<>]* t="str")[^<>]*><f(?:[^<>]*/>|[^<]*</f>)(?:<v ?/>|<v>%b</v>)?</c>'
+FORMULA = re.compile(
+    rb'<c r="([A-Z]{1,3})\d+"(?![^<>]* t="str")[^<>]*><f(?:[^<>]*/>|[^<]*</f>)(?:<v ?/>|<v>([^<]*)</v>)?</c>'
+)
 SUMMARIES = 3  # so many formulas of a column may stand in rows of totals
 
 
@@ -215,8 +217,7 @@ class Marks:
 
         archive = sheet.parent._archive
         is_stale = BOOK in archive.namelist() and b'fullCalcOnLoad="1"' in archive.read(BOOK)
-        formula = re.compile(UNCOMPUTED % (b"0?" if is_stale else b""))  # XlsxWriter stores 0 for each formula
-        merged, formulas, rest = defaultdict(list), Counter[int](), b""
+        merged, formulas, rest = defaultdict(list), defaultdict[bytes, Counter[bytes]](Counter), b""
         with sheet._get_source() as part:
             for block in chain(iter(partial(part.read, BLOCK), b""), [b"<c "]):
                 text = rest + block
@@ -225,8 +226,12 @@ class Marks:
                 for column, first, last in MERGED.findall(text):
                     merged[int(first)].append((column_index_from_string(column.decode()) - 1, int(last)))
                 if b"<f" in text:
-                    formulas.update(column_index_from_string(column.decode()) - 1 for column in formula.findall(text))
-        self.uncomputed = [at for at, count in formulas.items() if count > SUMMARIES]
+                    for column, value in FORMULA.findall(text):
+                        formulas[column][value if value in (b"", b"0") else b"other"] += 1
+        for column, values in formulas.items():
+            has_only_zeros = is_stale and not values[b"other"]  # XlsxWriter stores 0 for each formula
+            if (values.total() if has_only_zeros else values[b""]) > SUMMARIES:
+                self.uncomputed.append(column_index_from_string(column.decode()) - 1)
         return merged
 
 
