@@ -78,7 +78,7 @@ class DiLoCo(OwnModels):
     ):
         super().__init__(world, layout, updating, **options)
         self.every, self.outer_lr, self.momentum = every, outer_lr, momentum
-        self.start, self.velocity = self.masters.copy(), self.masters * 0
+        self.start, self.velocity = self._common_start(), self.masters * 0
         self.sent = self.masters.copy()  # this rank's model when its fragments set out
         self.message = world.empty(layout.count, self.masters.dtype)
         self.message[...] = 0

@@ -45,7 +45,7 @@ class LocalSGD(OwnModels):
             self.plans = [world.plan("allreduce", self.masters, op="mean", algorithm=algorithm)]
         else:  # the compressor makes its own calls
             self.feedback = ErrorFeedback(world, compressor_for(compress, layout, world.rank), self.masters)
-            self.start, self.kept = self.masters.copy(), ("start",)
+            self.start, self.kept = self._common_start(), ("start",)
 
     def learn(self, lr: float) -> bool:
         moved = super().learn(lr)

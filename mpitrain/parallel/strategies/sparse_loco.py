@@ -67,7 +67,7 @@ class SparseLoCo(OwnModels):
     ):
         super().__init__(world, layout, updating, **options)
         self.every, self.outer_lr, self.momentum, self.gamma = every, outer_lr, momentum, gamma
-        self.start, self.error = self.masters.copy(), np.zeros_like(self.masters)
+        self.start, self.error = self._common_start(), np.zeros_like(self.masters)
         share = getattr(compress, "keywords", {}).get("share", SPARSE_SHARE)
         if graph:
             found = outer_graph(graph, world.size, algorithm)

@@ -177,6 +177,20 @@ def test_weights_that_are_loaded_while_a_fragment_travels_stay(options):
     np.testing.assert_allclose(virtual.run(program, 3).results, 1, atol=1e-6)
 
 
+@pytest.mark.parametrize(("name", "compress"), [("diloco", None), ("diloco", "topk"), ("local", "sign")])
+def test_replicas_that_exchange_only_changes_begin_with_one_model(name, compress):
+    def program(world):
+        model = Sequential(fc=Linear(3, 2))
+        partition = ModelPartition(model, Mesh(world), "1f1b", None, np.empty)
+        updating = partial(Update, world=world, partition=partition, optimiser=SGD)
+        own = strategy_named(name, compress)(world, Layout.of(model), updating, seed=world.rank)
+        own.close()
+        return np.array([own.values, own.start])
+
+    first, *others = virtual.run(program, 3).results
+    np.testing.assert_array_equal(others, [first, first])
+
+
 def uneven(rank, size):
     yield push([(rank + 1) % size, *([2] if rank == 0 else [])], [(rank - 1) % size, *([0] if rank == 2 else [])])
 
