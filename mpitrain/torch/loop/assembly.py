@@ -62,9 +62,8 @@ def assemble(
     numbers = {"workers": (workers, 0), "seed": (seed or 0, 0), "threads": (1 if threads is None else threads, 1)}
     numbers["sync_steps"] = sync_steps, 0
     agreed(world, lambda: PartReader(dataset, collate, 0))
-    moved: dict[str, Any]
     moved, notes = put_in_place({name: getattr(options, name) for name in EXCHANGING}, "torch")
-    options = replace(options, **moved)
+    options = replace(options, **dict[str, Any](moved))
     run.warn(*notes)
     making = agreed(world, lambda: _checked_strategy(world, run.objects, options, numbers))
     making = fitting(making, graph=graph)

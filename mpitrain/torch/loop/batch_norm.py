@@ -69,8 +69,8 @@ class GossipedNorms:
     @contextmanager
     def with_running(self) -> Iterator[None]:
         """Let the message carry the running statistics, for a `with` block that mixes it."""
-        pairs = [(one.running[name], getattr(one.module, RUNNING[name])) for one in self._norms for name in RUNNING]
-        pairs = [(torch.from_numpy(copy), buffer) for copy, buffer in pairs if buffer is not None]
+        every = [(one.running[name], getattr(one.module, RUNNING[name])) for one in self._norms for name in RUNNING]
+        pairs = [(torch.from_numpy(copy), buffer) for copy, buffer in every if buffer is not None]
         for copy, buffer in pairs:
             copy.copy_(buffer)
         with self.statistics.with_running():
