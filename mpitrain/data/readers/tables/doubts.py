@@ -71,7 +71,7 @@ def refuse_other_coding(table: Table, known: Mapping[int, Column], prepared: Pre
             cells = Counter(prepared.categories[at]) - Counter({} if is_new else prepared.trained[at])
             cells = Counter({cell: count for cell, count in cells.items() if cell not in NO_CLASS})
             are_as_many = len(cells) <= len(column.values) <= min(FEW_CLASSES, 2 * len(cells) - 1)
-            is_other = are_as_many and (numbers_of([*cells], column.values) < 0).all()
+            is_other = are_as_many and bool((numbers_of([*cells], column.values) < 0).all())
         else:
             cells = Counter(prepared.words[at])
             is_other = prepared.missing[at] - (0 if is_new else prepared.trained_missing[at]) == rows

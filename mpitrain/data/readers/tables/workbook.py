@@ -213,8 +213,7 @@ class Marks:
 
         openpyxl tells of both only if it holds the whole sheet in memory.
         """
-        from openpyxl.utils import column_index_from_string
-
+        column_index_from_string = library("openpyxl.utils", "xlsx").column_index_from_string
         archive = sheet.parent._archive
         is_stale = BOOK in archive.namelist() and b'fullCalcOnLoad="1"' in archive.read(BOOK)
         merged, formulas, rest = defaultdict(list), defaultdict[bytes, Counter[bytes]](Counter), b""
