@@ -1,6 +1,7 @@
 """A resume gives callbacks, losses, schedules and samples what the training has changed, and does them no harm."""
 
 import array
+import copy
 import itertools
 import sqlite3
 import time
@@ -96,7 +97,7 @@ def test_edited_settings_and_sizes_stay_beside_what_goes_on(tmp_path):
 
 def test_a_resume_is_refused_on_all_ranks_if_one_has_lost_something_unless_that_is_not_stored(tmp_path):
     def step(self, run):
-        self.futures += [Future()] * run.world.rank
+        self.futures += [(run.step, Future())] * run.world.rank
 
     def main(world):
         train(tmp_path, 1, Doing(step, futures=[]), world)
@@ -109,14 +110,54 @@ def test_a_resume_is_refused_on_all_ranks_if_one_has_lost_something_unless_that_
 
 
 @pytest.mark.thorough
-def test_a_callback_that_has_only_opened_something_opens_it_again(tmp_path):
-    class Opening(Callback):
-        future = None
+def test_a_callback_opens_again_what_it_had_opened_and_its_counter_goes_on(tmp_path):
+    def step(self, run):
+        self.future = self.future or Future()
+        self.futures.append(Future())
 
-        def after_step(self, run, step):
-            self.future = self.future or Future()
+    callback = resumed(tmp_path, lambda epochs: Doing(step, future=None, futures=[]))
+    assert (callback.count, callback.future.done(), len(callback.futures)) == (6, False, 3)
 
-    assert resumed(tmp_path, lambda epochs: Opening()).future is not None
+
+@pytest.mark.thorough
+def test_a_callback_whose_counter_keeps_it_from_opening_again_is_told_so(tmp_path):
+    def step(self, run):
+        self.future = Future() if self.count == 1 else self.future
+        self.future.done()
+
+    with pytest.raises(UsageError, match=r"callback Doing: after_step fails .* has not opened its future again"):
+        resumed(tmp_path, lambda epochs: Doing(step, future=None))
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("use", [len, bool, str, np.asarray, copy.deepcopy, lambda table: table.tolist()])
+def test_an_object_that_each_step_replaces_is_refused_only_if_it_is_used_first(tmp_path, use):
+    def step(self, run):
+        if self.reads and self.table is not None:
+            use(self.table)
+        self.table = array.array("d", [run.step])
+
+    train(tmp_path, 1, Doing(step, table=None, reads=True))
+    with pytest.raises(UsageError, match=r"callback Doing cannot go on .* store its table"):
+        train(tmp_path, 2, Doing(step, table=None, reads=True))
+    train(tmp_path, 2, callback := Doing(step, table=None, reads=False))
+    assert (callback.count, callback.table[0]) == (6, 6)
+
+
+@pytest.mark.thorough
+def test_a_schedule_that_has_lost_an_attribute_goes_on_once_its_class_names_that(tmp_path):
+    class Caching(Decay):
+        table = None
+
+        def rate_of(self, step, steps):
+            self.table = self.table or array.array("d", [1])
+            return self(step, steps) * self.table[0]
+
+    train(tmp_path / "broken", 1, lr=Caching().rate_of)
+    with pytest.raises(UsageError, match=r"function lr cannot go on .* not_stored = \('table',\)"):
+        train(tmp_path / "broken", 2, lr=Caching().rate_of)
+    Caching.not_stored = ("table",)
+    np.testing.assert_equal(*(train(tmp_path / name, 2, lr=Caching().rate_of) for name in ("broken", "whole")))
 
 
 @pytest.mark.thorough

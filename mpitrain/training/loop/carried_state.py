@@ -5,7 +5,7 @@
     started PATH/ATTRIBUTE     one of either kind that only `on_start` has changed
     form PATH/ATTRIBUTE        what the program had made of one, before the training changed it
     opens/PATH                 `on_start` has made something there that cannot be stored
-    lost PATH/ATTRIBUTE        a step has done so
+    lost PATH/ATTRIBUTE        a step has done so; likewise `opened ...` and `replaced ...` (kept_attributes.py)
     time PATH/ATTRIBUTE        a step has read a clock; `model ...`: changed a model; `deleted ...`: deleted it
     set PATH/NAME              a setting that a callback has changed elsewhere (set_by_callbacks.py)
     state/NAME                 what a callback's `state` returns, where that is not rank 0's
@@ -39,14 +39,13 @@ from mpitrain.nn.attributes import (
     Encoder,
     digest_of,
     foreign_checksum,
-    holds_iterator,
     not_stored_by,
 )
 from mpitrain.nn.container import descendants
 from mpitrain.nn.layer_attributes import holders_in
 from mpitrain.training.loop.callbacks import Callback
 from mpitrain.training.loop.hooks import Hooks
-from mpitrain.training.loop.kept_attributes import KeptAttributes
+from mpitrain.training.loop.kept_attributes import KeptAttributes, LostAtResume, is_moving
 from mpitrain.training.loop.set_by_callbacks import SetByCallbacks
 from mpitrain.training.loop.stream_state import StreamState, watches_of
 from mpitrain.training.store.checkpoint import PROGRAM
@@ -83,6 +82,7 @@ class CarriedState:
             self._watches["generators"] = Attributes(_global_generators())
             self._watches["drawn"] = Attributes(self._set.generators)
         self._has_started = False
+        self._replaced: list[tuple[str, str]] = []  # the paths and names of what the checkpoint lacks
         self._batches, self._size = trainer.batches, _size_of(trainer.samples)
         self._steps, self._foreign = 0, dict[str, list[Any]]()
 
@@ -112,8 +112,9 @@ class CarriedState:
         entries = dict[str, Encoded]()
         for path, kept in self._kept.items():
             by_steps, by_start = kept.changed()
-            has_progress = any(_has_values(one.tree) for one in by_steps.values())
-            entries |= {f"lost {path}/{name}": Encoded(True, {}, {}) for name in kept.lost(has_progress)}
+            unstorable = kept.unstorable()
+            by_steps = {name: one for name, one in by_steps.items() if unstorable.get(name) != "opened"}
+            entries |= {f"{kind} {path}/{name}": Encoded(True, {}, {}) for name, kind in unstorable.items()}
             entries |= {f"deleted {path}/{name}": Encoded(True, {}, {}) for name in kept.deleted()}
             entries |= {f"time {path}/{name}": one for name, one in kept.times().items()}
             entries |= {f"model {path}/{name}": one for name, one in kept.models().items()}
@@ -126,9 +127,7 @@ class CarriedState:
     def load(self, saved: SavedState) -> dict[str, Any]:
         """Continue from a checkpoint. Return those states of callbacks that are not rank 0's, by name. Collective."""
         own = read_by_rank(self._trainer.mesh, PROGRAM, saved, self._starts())
-        anew = {key.removeprefix("anew/"): one for key, one in own.entries.items() if key.startswith("anew/")}
-        lost = {f"lost {path}/{name.tree}": name for path, name in anew.items()}  # as release 0.7.0 has stored them
-        self._saved = own._replace(entries={**own.entries, **lost})
+        self._saved = own
         self._restore_all("callback", "function", "started")
         for kept in self._kept.values():
             kept.before_start()
@@ -140,13 +139,17 @@ class CarriedState:
         """Raise `UsageError` if a callback or a function had something that the loaded checkpoint lacks. Collective."""
 
         def refuse() -> None:
-            lost = [(path, name) for path, name, _ in self._entries("lost") if not self._kept[path].watch.omits(name)]
-            if lost:
+            if lost := self._lacking("lost"):
                 path = lost[0][0]
-                names = tuple(name for place, name in lost if place == path)
-                raise _has_lost(path, names)
+                raise UsageError(_has_lost(path, *(name for place, name in lost if place == path)))
 
         agreed(self._trainer.world, refuse)
+        self._replaced = self._lacking("replaced")
+        for path, name in self._lacking("opened"):
+            self._kept[path].unopened.append(name)
+
+    def _lacking(self, kind: str) -> list[tuple[str, str]]:
+        return [(path, name) for path, name, _ in self._entries(kind) if not self._kept[path].watch.omits(name)]
 
     def _entries(self, kind: str) -> Iterator[tuple[str, str, Encoded]]:
         """Yield the loaded entries of a `kind` whose callback or function is still there: path, name and value."""
@@ -157,7 +160,7 @@ class CarriedState:
 
     def _restore_settings(self) -> None:
         for key, value in self._saved.entries.items():
-            if key.startswith(("set ", "samples/")):  # earlier releases have stored only those of the samples
+            if key.startswith("set "):
                 self._set.restore(key.removeprefix("set "), Decoder().restored(value))
 
     def _restore_all(self, *kinds: str) -> None:
@@ -206,6 +209,8 @@ class CarriedState:
         for path, name, _ in self._entries("deleted"):
             if not self._kept[path].watch.omits(name):
                 self._kept[path].watch.space.pop(name, None)
+        for path, name in self._replaced:
+            self._kept[path].watch.space[name] = LostAtResume(_has_lost(path, name))
         self._saved = RankState({})
 
     def _skip_batches(self) -> bool:
@@ -257,8 +262,7 @@ class CarriedState:
         callbacks = {path.rpartition(".")[0]: one for path, one in self._watches.items() if path.startswith("callback")}
         for path, watch in (callbacks | self._layers()).items():
             for name in watch.names():
-                foreign = watch.walked([name]).foreign
-                if holds_iterator(one for one in foreign if not hasattr(one, "execute")):  # a cursor of a database
+                if any(map(is_moving, watch.walked([name]).foreign)):
                     raise _cannot_store(f"{path or 'the model'}: self.{name}", "an iterator")
 
 
@@ -288,20 +292,11 @@ def _size_of(samples: Any) -> int:
     return len(samples.train.dataset) if isinstance(samples, DatasetSamples) else int(getattr(samples, "count", 0))
 
 
-def _has_values(tree: Any) -> bool:
-    """Return whether the tree of a value has anything but foreign objects, and the lists that hold them."""
-    if not isinstance(tree, dict):
-        return True
-    if tree["kind"] in ("list", "tuple") and tree["items"]:
-        return any(map(_has_values, tree["items"]))
-    return bool(tree["kind"] != "foreign")
-
-
-def _has_lost(path: str, names: tuple[str, ...]) -> UsageError:
+def _has_lost(path: str, *names: str) -> str:
     is_callback = path.startswith("callback")
     where = "in its class" if is_callback else "on the function, or in the class of the object that holds that"
     other = "save it by state() and load_state()" if is_callback else "compute it from the number of the step"
-    return UsageError(
+    return (
         f"{path.removesuffix('.0')} cannot go on where it was, since no checkpoint can store its {', '.join(names)}: "
         f"expected numbers, text, arrays and random generators; {other}, or to let that begin anew, set not_stored = "
         f"{names} {where}"
@@ -337,5 +332,13 @@ def _cannot_store(where: str, what: str) -> UsageError:
 def _during(kept: Mapping[str, KeptAttributes], changes: SetByCallbacks, callback: str, hook: str) -> Iterator[None]:
     """Note what a hook of a callback sets, and the times that it takes from clocks."""
     own = kept.get(f"callback {callback}")
-    with changes.during(hook), nullcontext() if own is None else own.noting_times():
-        yield
+    try:
+        with changes.during(hook), nullcontext() if own is None else own.noting_times():
+            yield
+    except (AttributeError, TypeError, LookupError) as error:
+        if own is None or not (names := own.still_closed()):
+            raise
+        raise UsageError(
+            f"callback {callback.removesuffix('.0')}: {hook} fails after the resume ({error}), and has not opened its "
+            f"{', '.join(names)} again, which no checkpoint can store: expected that in on_start"
+        ) from error

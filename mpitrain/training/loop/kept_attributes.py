@@ -1,17 +1,21 @@
 """What a resume gives back to a callback without a `state` of its own, to a loss and to a schedule.
 
-They get what the training has changed, and keep what the program sets now. A resume refuses one that has lost
-something that no checkpoint can hold, since it would train otherwise than a run that has never stopped.
+They get what the training has changed, and keep what the program sets now. Some of that no checkpoint can hold:
+
+    opened      a file, a thread or the like          the program opens it again
+    replaced    an object that a step has assigned    refused if it is used before a step assigns the next one
+    lost        one that was changed in its place     refused at the resume
 """
 
 import time
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta
-from typing import Any
+from typing import Any, NoReturn
 
 import numpy as np
 
+from mpitrain.errors import UsageError
 from mpitrain.nn.attributes import (
     MISSING,
     Attributes,
@@ -19,6 +23,7 @@ from mpitrain.nn.attributes import (
     Digest,
     Encoded,
     Encoder,
+    attributes_of,
     foreign_checksum,
     holds_iterator,
     public_tree,
@@ -33,6 +38,22 @@ LONGEST_BUDGET = 7 * 24 * 3600.0
 """How many seconds a deadline may lie ahead of `time.time()`."""
 
 
+class LostAtResume:
+    """Stands for an object that no checkpoint could store. Any use of it raises `UsageError` with a `message`."""
+
+    def __init__(self, message: str):
+        self._message = message
+
+    def _refuse(self, *arguments: Any, **keywords: Any) -> NoReturn:
+        raise UsageError(self._message)
+
+    def __getattr__(self, name: str) -> NoReturn:
+        self._refuse()
+
+    __call__ = __bool__ = __len__ = __iter__ = __getitem__ = __setitem__ = __eq__ = _refuse
+    __str__ = __format__ = __reduce_ex__ = _refuse
+
+
 class KeptAttributes:
     """Tells what `on_start` and the steps make of the attributes in a `watch`.
 
@@ -41,11 +62,13 @@ class KeptAttributes:
     Attributes:
         forms: The tree of each value as the program has made it, before a step or a resume has changed it.
         opens: Whether `on_start` has made something that cannot be stored.
+        unopened: The attributes in which the steps had opened something before a resume.
     """
 
     def __init__(self, watch: Attributes, trained: Collection[int] | None = None):
         self.watch, self.opens, self._trained = watch, False, trained
         self.forms = self._forms(watch.encoded())
+        self.unopened: list[str] = []
         self._known = {id(one): one for one in watch.foreign}
         self._started: Mapping[str, Digest] = watch.first
         self._times: dict[str, tuple[Any, int, float]] = {}  # a value, its clock, and what that showed then
@@ -108,21 +131,32 @@ class KeptAttributes:
         is_ours = isinstance(foreign, Run | BaseTrainer | World) or id(foreign) in (self._trained or ())
         return id(foreign) not in self._known and not is_ours
 
-    def lost(self, has_progress: bool) -> list[str]:
-        """Return the names of the attributes that have something which a later start would lack.
-
-        A file or the like can be opened again, unless the `has_progress` of other attributes may say that it is open.
-        """
-        names = []
+    def unstorable(self) -> dict[str, str]:
+        """Return the attributes that a later start would lack, each with its kind: opened, replaced or lost."""
+        found = {}
         for name in self.watch.names():
-            foreign = self.watch.walked([name]).foreign
+            value, foreign = self.watch.space[name], self.watch.walked([name]).foreign
             new = list(filter(self._is_new, foreign))
-            is_data = any(callable(one) or foreign_checksum(one) is not None for one in new)
-            has_moved = self._checksums_of_tables(foreign) != self._tables.get(name, [])
-            has_iterator = holds_iterator(one for one in foreign if not hasattr(one, "execute"))  # a cursor
-            if (new and has_progress) or is_data or has_moved or has_iterator:
-                names.append(name)
-        return names
+            data = [one for one in foreign if is_moving(one)]
+            data += [one for one in new if callable(one) or foreign_checksum(one) is not None]
+            if name == "self":  # an object that is called, whose class can name its attributes in `not_stored`
+                parts = attributes_of(value).items()
+                found |= {key: "lost" for key, one in parts if self._holds_any(one, data)}
+            elif data or self._checksums_of_tables(foreign) != self._tables.get(name, []):
+                found[name] = "lost" if value is self._values.get(name) else "replaced"
+            elif new:
+                found[name] = "lost" if _has_values(self.watch.encoded([name])[name].tree) else "opened"
+        return found
+
+    def still_closed(self) -> list[str]:
+        """Return those of the `unopened` attributes that have no foreign object."""
+        return [name for name in self.unopened if name not in self.watch.space or not self.watch.walked([name]).foreign]
+
+    def _holds_any(self, value: Any, objects: list[Any]) -> bool:
+        if objects:
+            (encoder := Encoder(self.watch.package)).encode("", value)
+            return not set(map(id, objects)).isdisjoint(map(id, encoder.foreign))
+        return False
 
     def _checksums_of_tables(self, foreign: list[Any]) -> list[int]:
         """Return a checksum of each table or array of a library among the `foreign` objects of a callback."""
@@ -177,6 +211,20 @@ class KeptAttributes:
         """Return a `stored` value without the parts that are the program's to say. It began with the tree `form`."""
         own = Encoder(self.watch.package).encode(name, self.watch.space.get(name))
         return stored._replace(tree=_merged(stored.tree, form, own.tree))
+
+
+def is_moving(thing: Any) -> bool:
+    """Return whether an object is an iterator, and no cursor of a database."""
+    return holds_iterator([thing]) and not hasattr(thing, "execute")
+
+
+def _has_values(tree: Any) -> bool:
+    """Return whether the tree of a value has anything but foreign objects, and the containers that hold them."""
+    if not isinstance(tree, dict):
+        return True
+    if "items" in tree:
+        return any(_has_values(one[1] if tree["kind"] == "dict" else one) for one in tree["items"])
+    return bool(tree["kind"] != "foreign")
 
 
 def _holds_numbers(thing: Any) -> bool:

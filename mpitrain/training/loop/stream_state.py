@@ -89,6 +89,7 @@ def watches_of(function: Any, start: str = "next_batch", skipped: Any = ()) -> d
             spaces = {"": {"self": thing, "function": type(thing).__call__}}
         for kind, space in spaces.items():
             others = {name for name, one in space.items() if isinstance(one, skipped)}
+            others |= not_stored_by(space["self"]) if isinstance(space, dict) and "self" in space else set()
             watches[path + kind] = Attributes(space, omitted | others, package)
             waiting += [(f"{path}.{name}", space[name]) for name in watches[path + kind].names()]
     return watches
