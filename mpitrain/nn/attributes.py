@@ -11,7 +11,6 @@ is a large container, such as a corpus or a vocabulary, for as long as a watch f
 """
 
 import gc
-import io
 import json
 import marshal
 import pickle
@@ -156,8 +155,8 @@ class _StatePickler(pickle.Pickler):
 def foreign_checksum(thing: Any) -> int | None:
     """Return a checksum of all that a foreign object holds; None for a file, a lock or the like."""
     with suppress(Exception):  # any error may come from a library's own way to be pickled
-        _StatePickler(written := io.BytesIO()).dump(thing)
-        return zlib.crc32(written.getbuffer())
+        _StatePickler(SimpleNamespace(write=(total := blake2b(digest_size=7)).update), 5).dump(thing)
+        return int.from_bytes(total.digest())
     return None
 
 

@@ -318,7 +318,49 @@ def with_variables():
     return {"model": Heated(), "callback": Doing(step)}
 
 
+def with_a_history():
+    class Recording(Callback):
+        def after_evaluation(self, run, results):
+            self.record(results)
+
+        def record(self, results):
+            nonlocal best
+            history.append(results["loss"])
+            best = dict(best or {"count": 0}, loss=results["loss"])
+            best["count"] += 1
+            rates[0] = 0.05 / (len(history) + best["count"])
+
+    history, best, rates = [], None, [0.05]
+    return {"callback": Recording(), "lr": lambda step, steps: rates[0]}
+
+
+def with_a_helper():
+    class Helper:
+        def rate(self):
+            rates.append(0.9 * rates[-1])
+            return rates[-1]
+
+    def lr(step, steps):
+        lr.calls += 1
+        return helper.rate() / lr.calls
+
+    helper, rates, lr.calls = Helper(), [0.1], 0
+    return {"lr": lr}
+
+
+def with_samples_in_reserve():
+    def use(self, run):
+        if run.step >= 3:
+            run.trainer.use(self.other)
+
+    other = Features("points", None, -POINTS[6:], POINTS[6:, :1], POINTS[:6], POINTS[:6, :1])
+    return {"callback": Doing(use, use, other=other)}
+
+
 PROGRAMS = {
+    "history": with_a_history,
+    "helper": with_a_helper,
+    "reserve": with_samples_in_reserve,
     "augmentation": with_augmentation,
     "variables": with_variables,
     "loss": lambda: {"task": Task.from_function(WarmLoss())},
@@ -328,8 +370,9 @@ PROGRAMS = {
 }
 
 
-@pytest.mark.parametrize("ranks", [1, pytest.param(3, marks=pytest.mark.thorough)])
+@pytest.mark.parametrize("ranks", [1, 3])
 @pytest.mark.parametrize("name", PROGRAMS)
+@pytest.mark.thorough(except_for=["history-1", "augmentation-1", "variables-1", "loss-1", "samples-1", "namespace-1"])
 def test_a_resumed_run_equals_an_unbroken_one(tmp_path, name, ranks):
     def values(folder, epochs):
         return virtual.run(lambda world: train(folder, epochs, world=world, **PROGRAMS[name]()), ranks=ranks).results
@@ -360,9 +403,28 @@ def test_a_custom_step_resumes_with_its_variables_and_generators(tmp_path):
     np.testing.assert_equal(values(tmp_path / "broken", 2), values(tmp_path / "whole", 2))
 
 
+@pytest.mark.thorough
+def test_a_list_that_other_runs_have_filled_stays_and_the_betas_of_a_callback_come_back(tmp_path):
+    class Recording(Callback):
+        def after_evaluation(self, run, _):
+            results.append(run.step)
+            optimiser = run.trainer.update.optimiser
+            optimiser.betas = (optimiser.betas[0] / 2, 0.99)
+
+    for epochs, results in ((1, []), (2, ["other"])):  # noqa: B007
+        trainer = Trainer(SoloWorld(), nn.Linear(3, 1), NUMBERS, SAMPLES, "adam", lr=0.1, global_batch=8, epochs=epochs)
+        fit(trainer, tmp_path, callbacks=[Recording()], progress="none")
+    assert (results, trainer.update.optimiser.betas) == (["other", 6], (0.225, 0.99))
+
+
 def with_an_iterator():
     rates = itertools.cycle([0.01, 0.1])
     return {"lr": lambda step, steps: next(rates)}
+
+
+def with_a_sampler():
+    sampler = pytest.importorskip("scipy.stats").qmc.Halton(1, seed=0)
+    return {"lr": lambda step, steps: 0.1 * sampler.random().item()}
 
 
 def with_a_table():
@@ -396,6 +458,7 @@ def with_other_samples():
     ("make", "message"),
     [
         (with_an_iterator, "no checkpoint can store its rates"),
+        (with_a_sampler, "no checkpoint can store its sampler"),
         (with_a_table, "no checkpoint can store its table"),
         (with_a_list_in_the_model, "had changed the model in a way that no checkpoint stores"),
         (with_new_labels, "had changed the targets in a way that no checkpoint stores"),

@@ -2,7 +2,8 @@
 
     callback NAME/ATTRIBUTE    of a callback without a `state` of its own: an attribute that the steps have changed
     function NAME/VARIABLE     likewise of a loss, a schedule or a custom step (kept_attributes.py)
-    started PATH/ATTRIBUTE     one of either kind that only `on_start` has changed
+    variable NAME.HOOK/NAME    likewise of such a callback's hook
+    started PATH/ATTRIBUTE     one of these that only `on_start` has changed
     form PATH/ATTRIBUTE        what the program had made of one, before the training changed it
     opens/PATH                 `on_start` has made something there that cannot be stored
     lost PATH/ATTRIBUTE        a step has done so; likewise `opened ...` and `replaced ...` (kept_attributes.py)
@@ -20,8 +21,9 @@ import random
 import sys
 from collections import deque
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from functools import partial
+from itertools import product
 from typing import Any
 
 import numpy as np
@@ -42,10 +44,13 @@ from mpitrain.nn.attributes import (
     not_stored_by,
 )
 from mpitrain.nn.container import descendants
+from mpitrain.nn.layer import is_plain
 from mpitrain.nn.layer_attributes import holders_in
+from mpitrain.nn.program_state import reachable
+from mpitrain.parallel.optimiser_checks import optimisers_in
 from mpitrain.training.loop.callbacks import Callback
 from mpitrain.training.loop.hooks import Hooks
-from mpitrain.training.loop.kept_attributes import KeptAttributes, LostAtResume, is_moving
+from mpitrain.training.loop.kept_attributes import KeptAttributes, LostAtResume, holds_numbers, is_moving, is_of_library
 from mpitrain.training.loop.set_by_callbacks import SetByCallbacks
 from mpitrain.training.loop.stream_state import StreamState, watches_of
 from mpitrain.training.store.checkpoint import PROGRAM
@@ -66,12 +71,17 @@ class CarriedState:
         self._watches = _watches_of_callbacks(hooks.by_name)
         models = [model for one in trainer._learners.values() for model in (one.model, one.given.model)]
         trained = {id(layer) for model in models for _, layer in descendants(model)}
-        self._kept = {path: KeptAttributes(watch, trained) for path, watch in self._watches.items()}
+        trained |= {
+            id(one) for learner in trainer._learners.values() for one in optimisers_in(learner.update.optimiser)
+        }
         functions = _functions_of(trainer)
         for name, function in functions.items():
-            watches = watches_of(function, f"function {name}", Callback)
-            self._watches |= watches
-            self._kept |= {path: KeptAttributes(watch) for path, watch in watches.items()}
+            self._watches |= watches_of(function, f"function {name}", lambda value: isinstance(value, Callback))
+        self._watches |= _watches_of_variables(hooks.by_name, self._watches, trainer.samples)
+        self._kept = {
+            path: KeptAttributes(watch, trained, is_of_library if path.startswith("function") else holds_numbers)
+            for path, watch in self._watches.items()
+        }
         layers = {f"model {path}": one for path, one in holders_in(trainer.model).items()}
         self._set = SetByCallbacks(trainer.samples, hooks.by_name | functions | layers)
         hooks.around = partial(_during, self._kept, self._set)  # no method: a cycle would hold the trainer
@@ -128,7 +138,7 @@ class CarriedState:
         """Continue from a checkpoint. Return those states of callbacks that are not rank 0's, by name. Collective."""
         own = read_by_rank(self._trainer.mesh, PROGRAM, saved, self._starts())
         self._saved = own
-        self._restore_all("callback", "function", "started")
+        self._restore_all("callback", "function", "variable", "started")
         for kept in self._kept.values():
             kept.before_start()
         self._restore_settings()
@@ -180,6 +190,9 @@ class CarriedState:
             if waits != self._has_started or (waits and not kept.is_untouched(name)):
                 return
         elif kept is not None and (form := self._saved.entries.get(f"form {key}")) is not None:
+            is_list = path.startswith("variable") and isinstance(watch.space.get(name), list)
+            if is_list and digest_of(form.tree) != digest_of(kept.forms.get(name)):  # other runs have filled it, too
+                return
             value = kept.merged(name, value, form.tree)
         if self._saved.is_same_mesh or key not in self._saved.differing:
             watch.restore(name, value)
@@ -200,7 +213,7 @@ class CarriedState:
         agreed(self._trainer.world, self._refuse_now)
         if not self._skip_batches() or self._saved.is_same_mesh:
             self._restore_all("stream")
-        self._restore_all("callback", "function", "started", "generators", "drawn")
+        self._restore_all("callback", "function", "variable", "started", "generators", "drawn")
         self._restore_settings()
         for path, name, value in self._entries("time"):
             self._kept[path].restore_time(name, value)
@@ -238,6 +251,9 @@ class CarriedState:
     def after_step(self) -> None:
         """Raise `UsageError` in the first steps for state that changes, and that no checkpoint can hold. Collective."""
         self._steps += 1
+        if self._steps == 1:  # a library may fill a cache at the first call
+            for path in (path for path in self._kept if path.startswith("function")):
+                self._kept[path].note_checksums()
         if self._steps > 2 or not any(one.attributes.has_layers for one in self._trainer._learners.values()):
             return
         before, self._foreign = self._foreign, _foreign_objects(self._layers())
@@ -270,12 +286,32 @@ def _watches_of_callbacks(callbacks: Mapping[str, Callback]) -> dict[str, Attrib
     """Start to watch the program's callbacks that have no `state`, with the lists and arrays of their classes."""
     watches = dict[str, Attributes]()
     for name, one in callbacks.items():
-        if not is_ours(type(one)) and (is_ours(one.state) or is_ours(one.load_state)):
+        if _has_no_state(one):
             members = (item for base in type(one).__mro__[::-1] if not is_ours(base) for item in vars(base).items())
             shared = {key: value for key, value in members if isinstance(value, MUTABLE) and not key.startswith("__")}
             omitted, package = not_stored_by(one) | {"not_stored"}, package_of(type(one))
             watches[f"callback {name}"] = Attributes(vars(one), omitted, package)
             watches |= {f"callback {name} class": Attributes(shared, omitted, package)} if shared else {}
+    return watches
+
+
+def _has_no_state(callback: Callback) -> bool:
+    return not is_ours(type(callback)) and (is_ours(callback.state) or is_ours(callback.load_state))
+
+
+def _watches_of_variables(
+    callbacks: Mapping[str, Callback], others: Mapping[str, Attributes], samples: Any
+) -> dict[str, Attributes]:
+    """Start to watch the variables that the hooks of such callbacks name: not what `others` watch, and no samples."""
+    callbacks = {name: one for name, one in callbacks.items() if _has_no_state(one)}
+    watches, taken = dict[str, Attributes](), set(map(id, reachable(samples, through_all=True) if callbacks else ()))
+
+    def skips(value: Any) -> bool:
+        return isinstance(value, Callback) or (id(value) in taken and not is_plain(value))
+
+    for (name, one), hook in product(callbacks.items(), ("after_step", "after_evaluation")):
+        taken |= {id(watch.space[key]) for watch in (*others.values(), *watches.values()) for key in watch.names()}
+        watches |= watches_of(getattr(one, hook), f"variable {name}.{hook}", skips, not_stored_by(one))
     return watches
 
 
@@ -293,6 +329,8 @@ def _size_of(samples: Any) -> int:
 
 
 def _has_lost(path: str, *names: str) -> str:
+    if path.startswith("variable"):
+        path = f"callback {path.split()[1].partition('.')[0]}"
     is_callback = path.startswith("callback")
     where = "in its class" if is_callback else "on the function, or in the class of the object that holds that"
     other = "save it by state() and load_state()" if is_callback else "compute it from the number of the step"
@@ -331,12 +369,14 @@ def _cannot_store(where: str, what: str) -> UsageError:
 @contextmanager
 def _during(kept: Mapping[str, KeptAttributes], changes: SetByCallbacks, callback: str, hook: str) -> Iterator[None]:
     """Note what a hook of a callback sets, and the times that it takes from clocks."""
-    own = kept.get(f"callback {callback}")
+    own = [one for path, one in kept.items() if path.startswith((f"callback {callback}", f"variable {callback}."))]
     try:
-        with changes.during(hook), nullcontext() if own is None else own.noting_times():
+        with changes.during(hook), ExitStack() as stack:
+            for one in own:
+                stack.enter_context(one.noting_times())
             yield
     except (AttributeError, TypeError, LookupError) as error:
-        if own is None or not (names := own.still_closed()):
+        if not (names := sorted({name for one in own for name in one.still_closed()})):
             raise
         raise UsageError(
             f"callback {callback.removesuffix('.0')}: {hook} fails after the resume ({error}), and has not opened its "

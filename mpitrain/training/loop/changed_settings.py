@@ -21,8 +21,8 @@ def changed_settings(trainer: BaseTrainer, description: StoredRun) -> dict[str, 
         now = stored_network(describe_network(learner.given.model))
         paths = [path for path, one in first["network"].items() if path in now and now[path] != one]
         own = {path: now[path].get("settings", {}) for path in paths}
-        began, numbers = first["optimiser"].get("settings", {}), settings_of(learner.update.plain).items()
-        if changed := {key: one for key, one in numbers if isinstance(one, int | float) and began.get(key, one) != one}:
+        began, last = _numbers_in(first["optimiser"].get("settings", {})), settings_of(learner.update.plain)
+        if changed := {key: one for key, one in _numbers_in(last).items() if began.get(key, one) != one}:
             own[OPTIMISER] = changed
         found |= {name: own} if own else {}
     return found
@@ -35,7 +35,14 @@ def restore_settings(trainer: BaseTrainer, description: StoredRun, last: Mapping
         parts: dict[str, Any] = dict(descendants(learner.given.model)) | {OPTIMISER: learner.update.plain}
         began = first["network"] | {OPTIMISER: first["optimiser"]}
         for path, settings in last.get(name, {}).items():
-            for key, value in settings.items() if path in began and is_ours(type(parts[path])) else ():
-                was = began[path].get("settings", {}).get(key)
-                if isinstance(value, int | float) and was != value and vars(parts[path]).get(key, value) == was:
+            for key, value in _numbers_in(settings).items() if path in began and is_ours(type(parts[path])) else ():
+                was = _numbers_in(began[path].get("settings", {})).get(key)
+                if was != value and vars(parts[path]).get(key, value) == was:
                     parts[path]._set_argument(key, value)
+
+
+def _numbers_in(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings that are numbers or tuples of numbers, such as `betas`. JSON has those as lists."""
+    rows = {key: tuple(one) for key, one in settings.items() if isinstance(one, list | tuple)}
+    numbers = {key: one for key, one in settings.items() if isinstance(one, int | float)}
+    return numbers | {key: row for key, row in rows.items() if all(isinstance(one, int | float) for one in row)}

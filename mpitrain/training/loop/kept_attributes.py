@@ -8,13 +8,14 @@ They get what the training has changed, and keep what the program sets now. Some
 """
 
 import time
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta
 from typing import Any, NoReturn
 
 import numpy as np
 
+from mpitrain.base.process.ownership import Owner, is_ours, owner_of
 from mpitrain.errors import UsageError
 from mpitrain.nn.attributes import (
     MISSING,
@@ -30,6 +31,7 @@ from mpitrain.nn.attributes import (
 )
 from mpitrain.nn.container import descendants, joined
 from mpitrain.nn.layer import Layer
+from mpitrain.optim import Optimiser
 from mpitrain.training.loop.run import Run
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.world import World
@@ -57,7 +59,8 @@ class LostAtResume:
 class KeptAttributes:
     """Tells what `on_start` and the steps make of the attributes in a `watch`.
 
-    Those of a callback may hold models and tables of libraries. It has the ids of the `trained` layers, which it skips.
+    They may hold models, of which it skips the `trained` layers and their optimisers, by id. Of the objects of
+    libraries, it compares those that `is_compared` is true for.
 
     Attributes:
         forms: The tree of each value as the program has made it, before a step or a resume has changed it.
@@ -65,14 +68,14 @@ class KeptAttributes:
         unopened: The attributes in which the steps had opened something before a resume.
     """
 
-    def __init__(self, watch: Attributes, trained: Collection[int] | None = None):
-        self.watch, self.opens, self._trained = watch, False, trained
+    def __init__(self, watch: Attributes, trained: Collection[int], is_compared: Callable[[Any], bool]):
+        self.watch, self.opens, self._trained, self._is_compared = watch, False, trained, is_compared
         self.forms = self._forms(watch.encoded())
         self.unopened: list[str] = []
         self._known = {id(one): one for one in watch.foreign}
         self._started: Mapping[str, Digest] = watch.first
         self._times: dict[str, tuple[Any, int, float]] = {}  # a value, its clock, and what that showed then
-        self._tables: dict[str, list[int]] = {}
+        self._tables: dict[str, dict[int, int | None]] = {}  # see `_checksums`
         self._with_models: list[str] = []  # the names of the attributes that have layers
         self._models: dict[str, Digest] = {}
         self.before_start()
@@ -97,9 +100,13 @@ class KeptAttributes:
         self._started = {name: one.digest() for name, one in now.items()}
         self._known |= {id(one): one for some in foreign.values() for one in some}
         self._values = dict(watch.space)
-        self._tables = {name: self._checksums_of_tables(some) for name, some in foreign.items()}
+        self.note_checksums()
         self._with_models = [name for name, some in foreign.items() if any(isinstance(one, Layer) for one in some)]
         self._models = {name: Encoder().encode(name, one).digest() for name, one in self._arrays_of_models().items()}
+
+    def note_checksums(self) -> None:
+        """Compare the objects of libraries from now on with what they hold now."""
+        self._tables = {name: self._checksums(self.watch.walked([name]).foreign) for name in self.watch.names()}
 
     @contextmanager
     def noting_times(self) -> Iterator[None]:
@@ -128,7 +135,7 @@ class KeptAttributes:
 
     def _is_new(self, foreign: Any) -> bool:
         """Return whether a foreign object was made since the start. The run and its trainer are there at each."""
-        is_ours = isinstance(foreign, Run | BaseTrainer | World) or id(foreign) in (self._trained or ())
+        is_ours = isinstance(foreign, Run | BaseTrainer | World) or id(foreign) in self._trained
         return id(foreign) not in self._known and not is_ours
 
     def unstorable(self) -> dict[str, str]:
@@ -139,10 +146,12 @@ class KeptAttributes:
             new = list(filter(self._is_new, foreign))
             data = [one for one in foreign if is_moving(one)]
             data += [one for one in new if callable(one) or foreign_checksum(one) is not None]
+            now, first = self._checksums(foreign), self._tables.get(name, {})
+            data += [self._known[at] for at in now if now[at] != first.get(at, now[at])]
             if name == "self":  # an object that is called, whose class can name its attributes in `not_stored`
                 parts = attributes_of(value).items()
                 found |= {key: "lost" for key, one in parts if self._holds_any(one, data)}
-            elif data or self._checksums_of_tables(foreign) != self._tables.get(name, []):
+            elif data:
                 found[name] = "lost" if value is self._values.get(name) else "replaced"
             elif new:
                 found[name] = "lost" if _has_values(self.watch.encoded([name])[name].tree) else "opened"
@@ -158,32 +167,31 @@ class KeptAttributes:
             return not set(map(id, objects)).isdisjoint(map(id, encoder.foreign))
         return False
 
-    def _checksums_of_tables(self, foreign: list[Any]) -> list[int]:
-        """Return a checksum of each table or array of a library among the `foreign` objects of a callback."""
-        if self._trained is None:
-            return []
-        return [one for one in map(foreign_checksum, filter(_holds_numbers, foreign)) if one is not None]
+    def _checksums(self, foreign: list[Any]) -> dict[int, int | None]:
+        """Return the checksums of those `foreign` objects that are compared, by their ids."""
+        known = (one for one in foreign if id(one) in self._known and id(one) not in self._trained)
+        return {id(one): foreign_checksum(one) for one in known if self._is_compared(one)}
 
     def _arrays_of_models(self) -> dict[str, dict[str, np.ndarray]]:
-        """Return the weights and buffers of the models that a callback holds and no trainer trains, by attribute."""
+        """Return the weights and buffers of the models that no trainer trains, by attribute."""
         found: dict[str, dict[str, np.ndarray]] = {}
-        names = [name for name in self._with_models if self._trained is not None and name in self.watch.space]
+        names = [name for name in self._with_models if name in self.watch.space]
         for name in names:
             models = [one for one in self.watch.walked([name]).foreign if isinstance(one, Layer)]
             for path, layer in (one for at, model in enumerate(models) for one in descendants(model, str(at))):
-                if id(layer) not in (self._trained or ()):
+                if id(layer) not in self._trained:
                     spaces = (vars(layer).get(kind) for kind in ("values", "running"))
                     arrays = {key: one for space in spaces if isinstance(space, dict) for key, one in space.items()}
                     found.setdefault(name, {}).update({joined(path, key): one for key, one in arrays.items()})
         return found
 
     def models(self) -> dict[str, Encoded]:
-        """Return the arrays of those of a callback's models that the steps have changed, such as a moving average."""
+        """Return the arrays of those models that the steps have changed, such as a moving average."""
         now = {name: Encoder().encode(name, one) for name, one in self._arrays_of_models().items()}
         return {name: one for name, one in now.items() if one.digest() != self._models.get(name)}
 
     def restore_model(self, name: str, stored: Encoded) -> None:
-        """Write the arrays of one of the `models` into the model that the callback has now."""
+        """Write the arrays of one of the `models` into the model that the program has now."""
         own = self._arrays_of_models().get(name, {})
         for key, array in Decoder(in_place=False).restored(stored, own).items():
             if key in own and own[key].shape == array.shape:
@@ -191,7 +199,7 @@ class KeptAttributes:
 
     def deleted(self) -> list[str]:
         """Return the names of the attributes of a callback that the steps have deleted."""
-        return [name for name in self._started if name not in self.watch.space and self._trained is not None]
+        return [name for name in self._started if name not in self.watch.space and isinstance(self.watch.space, dict)]
 
     def changed(self) -> tuple[dict[str, Encoded], dict[str, Encoded]]:
         """Return the values that the steps have changed, and those that only `on_start` has, but for secrets."""
@@ -227,10 +235,16 @@ def _has_values(tree: Any) -> bool:
     return bool(tree["kind"] != "foreign")
 
 
-def _holds_numbers(thing: Any) -> bool:
-    """Return whether a foreign object is like an array, and in memory."""
-    if isinstance(thing, np.memmap | Layer):
-        return False
+def is_of_library(thing: Any) -> bool:
+    """Return whether a foreign object `holds_numbers`, or is an installed library's and no function: a sampler, say."""
+    is_object = not (callable(thing) or isinstance(thing, np.memmap))
+    return holds_numbers(thing) or (is_object and owner_of(type(thing)) is Owner.LIBRARY)
+
+
+def holds_numbers(thing: Any) -> bool:
+    """Return whether a foreign object is an optimiser, or a library's array or table in memory."""
+    if isinstance(thing, np.memmap | Layer | Optimiser) or any(map(is_ours, type(thing).__mro__)):
+        return isinstance(thing, Optimiser)
     with suppress(TypeError, ValueError, BufferError), memoryview(thing):
         return True
     return hasattr(type(thing), "shape")

@@ -6,10 +6,11 @@ of an iterator, shows at a resume: the first batch comes again. The batches of t
 
 import pickle
 import zlib
-from collections.abc import Callable, Iterator, MutableMapping
+from collections.abc import Callable, Iterable, Iterator, MutableMapping
 from contextlib import suppress
 from functools import partial
-from types import CodeType, FunctionType, MethodType
+from inspect import getattr_static
+from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 from mpitrain.base.process.ownership import Owner, is_ours, owner_of, package_of
@@ -63,17 +64,25 @@ def names_in(code: CodeType) -> set[str]:
     return set(code.co_names).union(*(names_in(one) for one in code.co_consts if isinstance(one, CodeType)))
 
 
-def watches_of(function: Any, start: str = "next_batch", skipped: Any = ()) -> dict[str, Attributes]:
-    """Start to watch all that a `function` can change, also through the program's functions that it names.
+def watches_of(
+    function: Any,
+    start: str = "next_batch",
+    skips: Callable[[Any], bool] = lambda value: False,
+    omitted: Iterable[str] = (),
+) -> dict[str, Attributes]:
+    """Start to watch all that a `function` can change, also through the program's functions and methods that it names.
 
-    The paths of the watches begin with `start`. Variables that hold an object of the class `skipped` are left out.
+    The paths of the watches begin with `start`. They leave out the `omitted` names, and what `skips` is true for.
     """
-    watches, seen, omitted = dict[str, Attributes](), set[int](), not_stored_by(function)
+    watches, seen, omitted = dict[str, Attributes](), set[int](), {*omitted, *not_stored_by(function)}
     package = package_of(getattr(function, "func", function))
-    waiting = [(start, function)]
+    waiting = [(start, function, set[str]())]
     while waiting:
-        path, thing = waiting.pop(0)
-        if id(thing) in seen or not callable(thing) or isinstance(thing, type):
+        path, thing, names = waiting.pop(0)
+        if id(thing) in seen:
+            continue
+        if not callable(thing) or isinstance(thing, type):
+            waiting += [(f"{path}.{name}", one, set()) for name, one in _functions_in(thing, names).items()]
             continue
         seen.add(id(thing))
         spaces: dict[str, MutableMapping[str, Any]] = {}
@@ -85,14 +94,30 @@ def watches_of(function: Any, start: str = "next_batch", skipped: Any = ()) -> d
             continue
         elif isinstance(thing, FunctionType):
             spaces = {"": Variables(thing), " defaults": {"all": (thing.__defaults__, thing.__kwdefaults__)}}
+            spaces |= {" attributes": vars(thing)} if vars(thing) else {}
         else:
             spaces = {"": {"self": thing, "function": type(thing).__call__}}
+        code = getattr(thing, "__code__", None) or getattr(type(thing).__call__, "__code__", None)
+        names = names_in(code) if isinstance(code, CodeType) else set()
         for kind, space in spaces.items():
-            others = {name for name, one in space.items() if isinstance(one, skipped)}
+            others = {name for name, one in space.items() if skips(one)}
             others |= not_stored_by(space["self"]) if isinstance(space, dict) and "self" in space else set()
             watches[path + kind] = Attributes(space, omitted | others, package)
-            waiting += [(f"{path}.{name}", space[name]) for name in watches[path + kind].names()]
+            followed = [name for name in space if name == "self" or not watches[path + kind].omits(name)]
+            waiting += [(f"{path}.{name}", space[name], names) for name in followed]
     return watches
+
+
+def _functions_in(thing: Any, names: set[str]) -> dict[str, FunctionType]:
+    """Return the program's functions of some `names` in a class, its object or a Python module, and those they name."""
+    holder, found = thing if isinstance(thing, type | ModuleType) else type(thing), dict[str, FunctionType]()
+    waiting = sorted(names) if owner_of(holder) is Owner.USER else []
+    for name in waiting:
+        one = getattr_static(holder, name, None)
+        if isinstance(one, FunctionType) and not is_ours(one) and name not in (*found, "__init__"):
+            found[name] = one
+            waiting += sorted(names_in(one.__code__))
+    return found
 
 
 class StreamState:
