@@ -104,7 +104,8 @@ def by_collective(
 
     A name of several collectives means the allreduce if there is one, and a note `says` so; or all, if `everywhere`.
     """
-    pairs, assumed = [], []
+    pairs: list[tuple[str, str]] = []
+    assumed: list[str] = []
     for name in names:
         stem, _, last = name.rpartition(".")
         if name == "gossip":

@@ -6,7 +6,6 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from deadlines import LIMIT
 from kernel_paths import INSTALLED, forced, load
 
 import mpitrain

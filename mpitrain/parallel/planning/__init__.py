@@ -1,4 +1,6 @@
-"""The planner: how ranks should share a training, found without running it. docs/guides/share-a-model-between-ranks.md is its guide.
+"""The planner: how ranks should share a training, found without running it.
+
+Its guide is docs/guides/share-a-model-between-ranks.md.
 
 job.py        the question; training/trainer/auto_mesh.py makes it of a run's options
 work.py       what a rank of a mesh computes, sends and keeps for one sample, by parallel/survey.py

@@ -332,7 +332,7 @@ class TrainingLoop(Run):
         by_data = trainer.strategy.alike and trainer.mesh.sides["data"] == world.size
         by_data = by_data and not trainer.description.own_step  # which waits at each update
         self._shares = TimeShares(world, PARTS if by_data else TOGETHER, self._timeline)
-        trainer._products.seconds = trainer._products.side_seconds = 0.0  # as the shares, of these steps alone
+        trainer._products.has_had_any = False  # as the shares, of these steps alone
         self._stepped_at = world.now()
         self._saves_first = self._opened.network is None  # before the next evaluation
         self._saving_seconds = 0.0  # that this took the last time

@@ -111,7 +111,7 @@ def summarise(
     elif slow := _slow_replica(trainer, spent):
         own["slow_replica"] = slow
     own |= about_speed(trainer, steps)
-    if network is None and trainer.precision == "int16" and _has_had_no_integers(trainer) and sum(steps):
+    if network is None and trainer.precision == "int16" and _has_had_no_integers(trainer) and any(steps):
         own["int16_unused"] = True
     if held_out is not None and held_out.expert_loads:
         own["expert_loads"] = dict(held_out.expert_loads)
