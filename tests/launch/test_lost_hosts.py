@@ -154,6 +154,7 @@ def test_stall_abort_ends_a_job_with_a_silent_host(start):
     assert code == 69 and line.startswith("host 127.0.0.2 (host2) was lost, with rank 1: it has not answered for ")
 
 
+@pytest.mark.jobs(one_in=2)
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM, signal.SIGSTOP], ids=["killed", "ended", "stopped"])
 @pytest.mark.parametrize("victims", [pytest.param("processes", marks=pytest.mark.any_library), "daemon"])
 def test_the_middle_one_of_three_hosts_is_named(start, victims, number):

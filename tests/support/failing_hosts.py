@@ -47,11 +47,13 @@ if {"OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID"} & os.environ.keys() and 
         import numpy as np
         from mpitrain.nn import Linear
         from mpitrain.training.store.run_folder import RunFolder
+        from mpitrain.training.survive import recovery
         from mpitrain.training.survive.snapshots import SnapshotWriter
         from mpitrain.training.trainer import Trainer
 
         job, host = Path(os.environ["OF_JOB"]), os.environ.get("ON_HOST", "h1")
         time.sleep(3600 * (job / f"late-{host}").exists())
+        recovery.SHARE = 0.5  # else a busy machine puts the next snapshot off until the run has ended
         forward, step, finish = Linear.forward, Trainer.step, SnapshotWriter.finish
 
         def wrong_forward(self, x, call):

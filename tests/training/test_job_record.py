@@ -14,6 +14,7 @@ import job_histories
 import numpy as np
 import pytest
 from deadlines import LIMIT
+from suites import FULL
 
 import mpitrain
 from mpitrain import Trainer, UsageError, data, models, nn, optim, virtual
@@ -489,7 +490,10 @@ def test_a_signal_is_not_forgotten_at_the_end_of_a_training_nor_after_it(launch,
 
 @pytest.mark.jobs
 def test_seeded_histories_end_with_their_undisturbed_results():
-    done = subprocess.run([sys.executable, job_histories.__file__, "--histories", "12"], capture_output=True, text=True)
+    count = "12" if FULL else "2"  # `make soak` takes the same seeds, and more
+    done = subprocess.run(
+        [sys.executable, job_histories.__file__, "--histories", count], capture_output=True, text=True
+    )
     assert done.returncode == 0, done.stdout + done.stderr
 
 

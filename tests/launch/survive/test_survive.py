@@ -202,7 +202,7 @@ def test_a_flipped_bit_in_a_shard_is_found_and_undone(tmp_path):
         assert " of rank 3 on host h3 " in told["event"]
 
 
-@pytest.mark.parametrize("strategy", ["local", "sgp", "adpsgd", "server"])
+@pytest.mark.parametrize("strategy", ["local", "gossip", "adpsgd", "server"])
 def test_replicas_with_models_of_their_own_go_on(tmp_path, strategy):
     with SurvivingJob(tmp_path, "-n", "3", *TRAINING, "--strategy", strategy, "--folder", "run") as job:
         job.await_snapshot()
@@ -275,6 +275,7 @@ def test_a_host_that_is_half_dead(tmp_path, digest, fault, failures, ranks):
         assert job.summary["ranks"] == ranks and all("on host 127.0.0.2" in line["event"] for line in told)
 
 
+@pytest.mark.jobs(one_in=2)
 @pytest.mark.parametrize("until", ["a later snapshot", "the last step", "a rank has died"])
 @pytest.mark.parametrize("disk", ["full", "absent"])
 def test_a_run_outlives_its_disk(tmp_path, digest, disk, until):
