@@ -145,6 +145,17 @@ def test_an_object_that_each_step_replaces_is_refused_only_if_it_is_used_first(t
 
 
 @pytest.mark.thorough
+def test_an_object_that_was_assigned_once_stays_refused_through_later_resumes(tmp_path):
+    def step(self, run):
+        self.table = array.array("d") if run.step == 1 else self.table
+
+    for epochs in (1, 2, 3):
+        train(tmp_path, epochs, callback := Doing(step, table=None))
+    with pytest.raises(UsageError, match="no checkpoint can store its table"):
+        len(callback.table)
+
+
+@pytest.mark.thorough
 def test_a_schedule_that_has_lost_an_attribute_goes_on_once_its_class_names_that(tmp_path):
     class Caching(Decay):
         table = None

@@ -140,7 +140,7 @@ class KeptAttributes:
 
     def unstorable(self) -> dict[str, str]:
         """Return the attributes that a later start would lack, each with its kind: opened, replaced or lost."""
-        found = {}
+        found: dict[str, str] = {}
         for name in self.watch.names():
             value, foreign = self.watch.space[name], self.watch.walked([name]).foreign
             new = list(filter(self._is_new, foreign))
