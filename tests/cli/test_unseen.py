@@ -107,3 +107,16 @@ def test_a_program_of_0_7_0_keeps_the_scale_of_its_rounding_errors(tmp_path):
 
     fit(before, 1, "run")
     assert fit(today, 2, "run") == fit(before, 2, "straight") != fit(today, 2, "new")
+
+
+@pytest.mark.parametrize("usual", [0, 30])
+def test_training_rows_are_known_in_a_table_of_copies(here, usual):
+    rows = [*range(200), *range(200), *[0] * usual]  # so usual a row is in both parts
+    table("own.csv", rows)
+    assert (
+        here("--data", "own.csv", "--target", "side", "--global-batch", "8", "--folder", "run", "--steps", "1")[0] == 0
+    )
+    table("sorted.csv", sorted(rows, reverse=True))
+    assert "has trained on many of these samples" in here("eval", "run", "--data", "sorted.csv")[2]
+    table("new.csv", [*range(200, 400), *[0] * usual])
+    assert here("eval", "run", "--data", "new.csv")[0] == 0

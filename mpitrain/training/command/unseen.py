@@ -66,7 +66,8 @@ def unseen_samples(
     samples = read(asked) if is_split else samples_for(world, asked, run, schema, "score")
     marked = split or _marked_now(world, lambda: read(replace(own, progress="none")))
     is_seen = schema is not None and has_trained_on(world, samples, marked)
-    if not is_split and (is_seen or not marked.get("marks")):  # they may be the run's own data in another place
+    is_new = not is_seen and marked.get("marks") and not marked.get("chance")
+    if not (is_split or is_new):  # they may be the run's own data in another place
         with suppress(UsageError):
             if saved.origin.data and is_as_in_run(replace(as_own, progress="none")):
                 return as_own, read(as_own)

@@ -155,15 +155,21 @@ def _marks(samples: Any, part: slice, is_held_out: bool) -> Iterator[int]:
 def marks_of(samples: Any) -> dict[str, Any]:
     """Return the checksums of some training samples that `load` has read, and the chance that two samples are equal.
 
-    There are none if most samples repeat.
+    If many samples repeat, the held-out ones show how often that is by chance. There are no checksums if it is often.
     """
     samples = with_middle_rows(samples)
-    parts = _blocks(samples, samples.count, SEARCHED if isinstance(samples, Labelled) else MARKS)
+    most = SEARCHED if isinstance(samples, Labelled) else MARKS
+    parts = _blocks(samples, samples.count, most)
     found = {at: mark for part in parts for at, mark in enumerate(_marks(samples, part, False), part.start)}
     marks, counts = np.unique(list(found.values()), return_counts=True)
     unique = marks[counts == 1]  # sorted by their checksums, and so in no order of the file
     chance = 2 * int(np.count_nonzero(counts == 2)) / max(1, len(found)) ** 2
-    return {"marks": unique[:MARKS].tolist() if len(unique) > 0.8 * len(found) else [], "chance": chance}
+    if len(unique) > 0.8 * len(found):
+        return {"marks": unique[:MARKS].tolist(), "chance": chance}
+    parts = _blocks(samples, samples.test_count, most) if samples.test_count else []
+    held = [mark for part in parts for mark in _marks(samples, part, True)]
+    shared = float(np.isin(held, marks).mean()) if held else 1.0
+    return {"marks": marks[:MARKS].tolist() if shared < 0.2 else [], "chance": shared / max(1, len(marks))}
 
 
 def has_trained_on(world: World, samples: Any, split: Mapping[str, Any]) -> bool:
