@@ -3,6 +3,7 @@
 import itertools
 import re
 import shlex
+import warnings
 from zipfile import ZipFile
 
 import numpy as np
@@ -265,3 +266,31 @@ def test_formulas_of_a_workbook_that_asks_to_be_computed_again(tmp_path, values)
 def test_a_remedy_can_be_typed(tmp_path):
     path = saved(frame(**{"first seen": [*range(30), "16a"]}), tmp_path / "a.csv")
     assert shlex.split(refused(load, path))[-2:] == ["--categories", "first seen"]
+
+
+@pytest.mark.parametrize(("trained", "new"), list(itertools.permutations(["parquet", "jsonl", "xlsx"], 2)))
+def test_durations_in_the_unit_of_another_format_are_refused(tmp_path, trained, new):
+    table = frame(40, wait=pd.to_timedelta([30, 95, 2000, 12], unit="min"))
+    with warnings.catch_warnings(action="ignore"):  # pandas will change its format for JSON
+        path, other = (saved(table, tmp_path / f"a.{ending}") for ending in (trained, new))
+    schema = load(path).schema
+    assert "convert it, or say with --numbers wait that" in refused(predicted, other, schema)
+
+
+def test_numbers_in_the_unit_of_the_training_pass(tmp_path):
+    path = saved(frame(wait=pd.to_timedelta([30, 95, 2000, 12], unit="min")), tmp_path / "a.parquet")
+    schema, seconds = load(path).schema, saved(frame(wait=[1800, 5700, 120000, 720]), tmp_path / "a.csv")
+    assert np.array_equal(inputs(seconds, schema), inputs(path, schema))
+    schema = load(seconds).schema
+    for waits in ([720, 730], [130000, 200000], [0]):  # the smallest, some beyond the largest, and none
+        assert predicted(saved(frame(wait=waits), tmp_path / "b.csv"), schema).test_count == 200
+    assert predicted(saved(frame(wait=[1, 2]), tmp_path / "b.csv"), schema, numbers=("wait",)).test_count == 200
+
+
+def test_a_text_that_repeats_does_not_replace_the_numbers(tmp_path):
+    wordings = [f"Do you approve of plan {number} or not?" for number in range(200)]
+    path = saved(frame(Text=wordings[:30]), tmp_path / "a.csv")
+    assert "--inputs Text trains on the text, and --ignore Text on the other columns" in refused(load, path)
+    assert load(path, ignore="Text").kind == "features" and load(path, inputs="Text").kind == "texts"
+    for name, texts in (("Text", wordings), ("text", wordings[:30])):
+        assert load(saved(frame(**{name: texts}), tmp_path / "b.csv")).kind == "texts"

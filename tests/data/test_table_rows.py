@@ -41,7 +41,6 @@ def any_size(request, monkeypatch):
 ENDS = {
     "a total": ([["Gesamtergebnis", *SUM]], "Gesamtergebnis"),
     "a total without a label": ([[None, *SUM]], "line 242"),
-    "a total with the label of a row": ([["c", *SUM]], "line 242"),
     "a mean": ([["平均", *MEAN]], "平均"),
     "a coarse mean": ([["Moyenne", *(round(one, 1) for one in MEAN)]], "Moyenne"),
     "sums and means in one row": ([["Итого", SUM[0], *MEAN[1:]]], "Итого"),
@@ -103,13 +102,15 @@ def test_totals_in_other_formats_and_in_each_file_of_a_folder(tmp_path):
         assert targets(tmp_path / name)[0] == sorted(NUMBERS[:, 2])
 
 
-def test_a_total_does_not_change_the_task_or_the_rows_of_predict(tmp_path):
+def test_a_total_does_not_change_the_task_and_gets_its_prediction(tmp_path):
     rows = [[n + 1, rain, int(y > 40)] for n, (_, rain, _, y) in enumerate(ROWS)]
     mean = ["Ø", round(MEAN[0], 2), round(np.mean([row[2] for row in rows]), 3)]
     schema = load(path := write_table(tmp_path / "a.csv", [["id", "rain", "y"], *rows, mean])).schema
     assert schema.classes == ("0", "1") and [column.name for column in schema.columns] == ["rain"]
     new = read(path, None, Options(), schema=schema, purpose="predict")
-    assert new.test_count == 240 and [row[0] for row in new.report.keys.rows()] == [str(n + 1) for n in range(240)]
+    assert new.test_count == 241 and [row[0] for row in new.report.keys.rows()] == [*map(str, range(1, 241)), "Ø"]
+    write_table(path, [["id", "rain"], ["Shell", 3], ["BP", 4], ["Total", 5]])
+    assert read(path, None, Options(), schema=schema, purpose="predict").test_count == 3
 
 
 def random_table(random):
@@ -222,8 +223,8 @@ def total(label, rows):
     [
         [*NAMED, total("Land", NAMED), total("West", NAMED[:55]), total("Ost", NAMED[55:])],
         [total("World", NAMED), total("Europe", NAMED[:20]), total("Asia", NAMED[20:]), *NAMED],
-        [total("north", NAMED[:25]), *NAMED[:25], total("south", NAMED[25:]), *NAMED[25:], total("all", NAMED)],
-        [*NAMED[:57], total("union", NAMED[:57]), *NAMED[57:]],
+        [*NAMED[:25], total("all north", NAMED[:25]), *NAMED[25:], total("all south", NAMED[25:])],
+        [*NAMED[:57], total("EU total", NAMED[:57]), *NAMED[57:]],
         [*NAMED, total("the first ones", NAMED[:55])],
         [*NAMED, [], ["Last updated", "2024-01-05"], ["Rows", None, None, 60]],
     ],
@@ -233,6 +234,24 @@ def test_only_the_sums_go_where_each_row_has_a_name(tmp_path, rows):
     assert targets(path)[0] == sorted(NUMBERS[:60, 2])
     if [] not in rows:
         assert len(targets(path, keep_rows=True)[0]) == len(rows)
+
+
+@pytest.mark.parametrize(
+    ("rows", "line"),
+    [([*ROWS, ["c", *SUM]], "line 242 ('c')"), ([*NAMED[:5], total("menu", NAMED[:5]), *NAMED[5:]], "line 7 ('menu')")],
+)
+def test_no_row_is_left_out_for_its_numbers_alone(tmp_path, rows, line):
+    path = write_table(tmp_path / "a.csv", [HEADER, *rows])
+    assert refused(targets, path).startswith(f"{path}: {line} may hold totals or means")
+    assert len(targets(path, keep_rows=True)[0]) == len(rows)
+    released = as_released(load(path, target="y", keep_rows=True), 3).schema
+    old = read(path, None, Options(), schema=replace(released, options=()))
+    assert old.count + old.test_count == len(rows) - 1
+
+
+def test_a_sample_near_the_mean_with_a_gap_is_no_total(tmp_path):
+    rows = [[n % 7, y] for n, y in enumerate(NUMBERS[:, 2])] + [[None, round(MEAN[2])]]
+    assert len(targets(write_table(tmp_path / "a.csv", [["x", "y"], *rows]))[0]) == len(rows)
 
 
 def test_a_total_with_secret_cells_and_the_margin_of_a_pivot_table_are_no_samples(tmp_path):

@@ -42,7 +42,7 @@ from mpitrain.errors import UsageError
 VARIABLE = "MPITRAIN_CACHE"
 CACHE_NAME = ".mpitrain-cache"
 
-VERSION = 10
+VERSION = 11
 """Raise this number when a reader makes something else of the same file: older entries are then not found."""
 
 SMALL = 1 << 22

@@ -34,7 +34,7 @@ class Columnar(TableFile):
     def __init__(self, request: Request, path: Path, known: object, found: Findings):
         self.path, self.rules = path, request.rules
         look = partial(self._look, with_vectors=request.takes is None)  # a pretrained model has its own use for lists
-        fields, self.starts = found.of("fields", lambda: request.once(look))
+        fields, durations, self.starts = found.of("fields", lambda: request.once(look))
         check_room(path, COLUMN * sum(length or 1 for _, _, length in fields))
         self.names, self.tasks = [], min(len(self.starts) - 1, MOST_TASKS, self.starts[-1])
         self.nested: dict[int, str] = {}
@@ -48,6 +48,7 @@ class Columnar(TableFile):
                 self.nested[len(self.names)] = nested
             self.names += self.vectors.get(name, [name])
             self._stored += [(field, at, length) for at in range(length or 1)]
+        self.units = {self.names.index(canonical(field)): "s" for field in durations if self.rules.counts_seconds}
         check_room(path, CELL * self.starts[-1], on_disk=True)
 
     def _describe(self) -> tuple[Any, list[int]]:
@@ -64,8 +65,11 @@ class Columnar(TableFile):
         wrong, expected = f"{self.path}: broken {self.format}", "expected a whole file; copy it again"
         return parsing(wrong, expected, ArrowException, OSError, TypeError)  # the last of a type that pandas adds
 
-    def _look(self, with_vectors: bool) -> tuple[list[tuple[str, str, int]], list[int]]:
-        """Return each field's name, its type if nested, and its length if a vector; and where the groups begin."""
+    def _look(self, with_vectors: bool) -> tuple[list[tuple[str, str, int]], list[str], list[int]]:
+        """Return the fields, the names of those with durations, and where the groups begin.
+
+        A field is its name, its type if nested, and its length if a vector.
+        """
         from pyarrow import types
 
         with self._faults():
@@ -83,7 +87,8 @@ class Columnar(TableFile):
                     break
         lengths = {name: min(own) for name, own in found.items() if len(own) == 1}
         nested = {field.name: str(field.type) for field in schema if types.is_nested(kinds[field.name])}
-        return [(name, nested.get(name, ""), lengths.get(name, 0)) for name in schema.names], self.starts
+        fields = [(name, nested.get(name, ""), lengths.get(name, 0)) for name in schema.names]
+        return fields, [field.name for field in schema if types.is_duration(field.type)], self.starts
 
     def sample(self) -> Iterator[Batch]:
         plain = [place for place in range(len(self.names)) if place not in self.nested]

@@ -134,7 +134,8 @@ class Delimited(TableFile):
         word = next(filter(None, cells), "")
         if request.options.keep_rows or not cut or not TOTAL.fullmatch(word) or word.encode() in tail[:cut]:
             return 0
-        if request.purpose != "train" and request.schema and any(word in one.values for one in request.schema.columns):
+        known = request.schema.columns if request.schema and request.purpose != "train" else ()
+        if request.purpose == "predict" or any(word in one.values for one in known):
             return 0
         request.note(f"{self.path.name}: the last row begins with {word!r}, and is left out as a row of totals")
         return len(tail) - cut

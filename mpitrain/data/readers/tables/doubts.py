@@ -7,7 +7,7 @@ from itertools import starmap
 
 import numpy as np
 
-from mpitrain.data.loading.fitting import numbers_of
+from mpitrain.data.loading.fitting import NARROW, numbers_of
 from mpitrain.data.readers.tables.cells import FEW_CLASSES, NO_CLASS, number_text, numbers
 from mpitrain.data.readers.tables.columns import ID_NAME, NO_NAME, Profile, is_row_name
 from mpitrain.data.readers.tables.dates import END_OF_TIME, SHORT_YEAR, holds_numbers, may_be_serial
@@ -259,7 +259,7 @@ def _of_dates(table: Table, columns: Sequence[Column], extents: dict[str, Extent
 
 
 def _units(table: Table, column: Column) -> dict[str, str]:
-    """Return the units that the cells of a column and the rows below its headers state, each with a file's name."""
+    """Return the units that the cells of a column and its files state, each with a file's name."""
     units = {column.unit: table.source.path.name}
     for source in (source for source, _ in table.files if source.units):
         units.setdefault(source.units.get(table.place(source, column.name), "").strip("[]() "), source.path.name)
@@ -285,6 +285,9 @@ def _of_units(table: Table, columns: Sequence[Column], extents: dict[str, Extent
             continue
         theirs = min(units, default="")
         ours = was.unit if was else in_cells.get(folded(name), column.unit) or (theirs * (not column.unit))
+        if was and name not in literal and not (theirs or ours) and _is_on_other_scale(extents[name], was):
+            now, then = (f"{one.low:.4g} to {one.high:.4g}" for one in (extents[name], was))
+            yield f"column {name} has {now}, expected the unit of the training, which had {then}; {same}"
         if schema is None or theirs == ours:
             continue
         if theirs and ours:
@@ -292,6 +295,15 @@ def _of_units(table: Table, columns: Sequence[Column], extents: dict[str, Extent
         elif _is_of_other_size(extents[name], was, theirs or ours) if was else theirs:
             now, then = (f"in {unit}" if unit else "without a unit" for unit in (theirs, ours))
             yield f"column {name} is {now}, and was {then} in training; {same}"
+
+
+def _is_on_other_scale(extent: Extent, trained: Quantity) -> bool:
+    """Return whether new numbers vary, are all outside the `trained` range, and are many times larger or smaller."""
+    small, large = sorted((max(-extent.low, extent.high), max(-trained.low, trained.high)))
+    are_apart = (
+        extent.low < extent.high < trained.low < trained.high or trained.low < trained.high < extent.low < extent.high
+    )
+    return are_apart and large > NARROW * small
 
 
 def _is_of_other_size(extent: Extent, trained: Quantity, unit: str) -> bool:

@@ -99,6 +99,8 @@ def find_summaries(
     sums: Sequence[Sequence[float]] | None = None,
 ) -> Finding:
     """Return the totals and means in a file with this sample. Raise `UsageError` for subtotals in a large one."""
+    if request.purpose == "predict":  # each row gets its answer
+        return Finding()
     columns, sample = number_columns(request, file, profiles), [batch for batch in sample if batch.rows]
     large = file.has_more_than(sum(batch.rows for batch in sample))
     if not columns or not sample or request.kinds == ("text",) or (large and not file.sample_has_end):
@@ -124,9 +126,14 @@ def find_summaries(
     found = totals.Verdict([], [])
     if sums is not None or not large:
         found = totals.summaries(excerpt.rows(rest), None if sums is None else np.array(sums))
-    rows, possible = sorted([*inside, *rest[found.certain].tolist()]), rest[found.possible].tolist()
+    ends, possible = rest[found.certain].tolist(), rest[found.possible].tolist()
+    rows = sorted([*inside, *ends])
     if not request.rules.leaves_out_rows:
         rows, possible = [], sorted([*rows, *possible])
+    elif request.rules.refuses_doubts:
+        edges = [row for at, row in enumerate(rows) if row in ends or row in (at, count - len(rows) + at)]
+        unsure = totals.unlabelled(excerpt, rows, edges)
+        rows, possible = sorted({*rows} - {*unsure}), sorted([*unsure, *possible])
     notes = [
         f"{counted(len(rows), 'row')} of totals or means left out: {named(rows)} of {file.path.name}; {KEEP}"
     ] * bool(rows)

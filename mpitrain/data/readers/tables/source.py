@@ -63,7 +63,7 @@ class TableFile:
     nested: Mapping[int, str] = {}  # the types of the columns that hold no plain cells
     with_points: Sequence[int] = ()  # the columns of a workbook with floats, which are no text in any spelling
     uncomputed: Sequence[int] = ()  # the columns of a workbook with formulas whose values it does not hold
-    units: Mapping[int, str] = {}  # the filled cells of a row of units below the header, by place
+    units: Mapping[int, str] = {}  # by place, as a row below the header or the type of a column states them
     vectors: Mapping[str, Sequence[str]] = {}  # for each column of vectors, the columns that are its elements
     sample_has_end = False  # the sample of a large file ends with its last rows
 

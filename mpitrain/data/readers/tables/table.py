@@ -253,7 +253,7 @@ class Table:
                 sums = sums_of_file(request, source, number_columns(request, source, self._own(source, self.profiles)))
                 findings[at] = Finding(*request.once(partial(look, source, sums)))
         doubts = [finding.doubt for finding in findings if finding.doubt]
-        if request.rules.refuses_doubts and request.purpose != "predict" and len(doubts) > BY_CHANCE * len(findings):
+        if request.rules.refuses_doubts and len(doubts) > BY_CHANCE * len(findings):
             raise UsageError(doubts[0])
         notes = [note for finding in findings for note in finding.notes]
         for note in notes[:3] + [f"the like holds for {counted(len(notes) - 3, 'more file')}"] * (len(notes) > 3):

@@ -1,6 +1,7 @@
 """Which columns of a table have its texts, and their samples: for classes, for embeddings, or as one long text."""
 
 import re
+import shlex
 
 from mpitrain.data.loading.assemble import Found, assemble
 from mpitrain.data.readers.tables.cells import FEW_CLASSES
@@ -158,17 +159,16 @@ def _text_column(table: Table) -> str | None:
             f"expected one column with the text; name it with --inputs"
         )
     numbers = [name for name in others if profiles[name].kind == "number"]
-    if (
-        found
-        and numbers
-        and target_names(table)
-        and request.rules.checks_task
-        and not demanded
-        and folded(found[0]) != "text"
-    ):
+    is_declared = any(  # a Text that repeats describes groups of rows, as the wording of a poll does
+        name == "text" or not request.rules.refuses_doubts or profiles[name].all_different
+        for name in found
+        if folded(name) == "text"
+    )
+    if found and numbers and target_names(table) and request.rules.checks_task and not demanded and not is_declared:
+        name = shlex.quote(found[0])
         raise UsageError(
             f"{table.source.path}: text in {found[0]} and numbers in {listed(numbers, 5)}, expected one of both; "
-            f"--inputs {found[0]} trains on the text, and --ignore {found[0]} on the other columns"
+            f"--inputs {name} trains on the text, and --ignore {name} on the other columns"
         )
     return found[0] if found else None
 

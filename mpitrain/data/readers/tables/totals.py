@@ -9,7 +9,7 @@ A label counts by how often a row of its table has one that no other row has (th
 
 import math
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from functools import cache
 from itertools import islice
@@ -18,6 +18,7 @@ from typing import NamedTuple
 import numpy as np
 
 from mpitrain.data.readers.tables.cells import Coded
+from mpitrain.data.readers.tables.delimited import TOTAL
 
 CERTAIN, POSSIBLE = 1e-4, 5e-3
 """The chances below which a row at the start or the end of a table is left out, and below which it is refused."""
@@ -122,7 +123,7 @@ def _is_like_a_statistic(row: np.ndarray, others: np.ndarray) -> bool:
     return False
 
 
-def _label_chance(excerpt: Excerpt, row: int, ordinary: int) -> float | None:
+def _label_chance(excerpt: Excerpt, row: int, ordinary: int, with_gaps: bool = True) -> float | None:
     """Return the chance of a label that no other row has, or of a gap that the first `ordinary` rows have not.
 
     Return None if the row has neither.
@@ -130,7 +131,9 @@ def _label_chance(excerpt: Excerpt, row: int, ordinary: int) -> float | None:
     chances = []
     for codes, values in excerpt.labels:
         counts = np.bincount(codes[:ordinary], minlength=len(values))
-        if counts[codes[row]] == 0 and (not values[codes[row]] or np.count_nonzero(codes == codes[row]) == 1):
+        if counts[codes[row]] == 0 and (
+            np.count_nonzero(codes == codes[row]) == 1 if values[codes[row]] else with_gaps
+        ):
             chances.append((1 + bool(values[codes[row]]) * np.count_nonzero(counts == 1)) / (1 + ordinary))
     return min(chances, default=None)
 
@@ -180,9 +183,30 @@ def _at_the_end(excerpt: Excerpt, sums: np.ndarray, most: int) -> Verdict:
         possible = last.chance < CERTAIN and not (last.sums or last.misses or is_repeated)
     else:
         huge = chance < RARE and np.count_nonzero(row > 100 * np.abs(ordinary.high)) == len(row) > 1  # of a part
-        near = last.chance < COMMON and last.chance * chance < POSSIBLE
-        possible = huge or near or _is_like_a_statistic(row, excerpt.numbers[:-1])
+        if not last.sums:  # then a gap says nothing: many samples with one are near the mean, or were filled with it
+            chance = _label_chance(excerpt, rows - 1, rows - most, with_gaps=False)
+        near = chance is not None and last.chance < COMMON and last.chance * chance < POSSIBLE
+        possible = huge or near or (chance is not None and _is_like_a_statistic(row, excerpt.numbers[:-1]))
     return Verdict(sorted(certain), [rows - 1] * bool(possible))
+
+
+def unlabelled(excerpt: Excerpt, rows: list[int], ends: Sequence[int]) -> list[int]:
+    """Return those of the rows that were found which only their numbers tell from the samples.
+
+    At an end of the table, any label or gap that no sample has will do. Inside, where a sample may be the sum of its
+    neighbours, it must stand among labels that repeat, say Total, or share a word with other found rows only.
+    """
+    labelled = set[int]()
+    for codes, values in excerpt.labels if rows else ():
+        counts = np.bincount(np.delete(codes, rows), minlength=len(values))
+        usual = {part for code in np.flatnonzero(counts) for part in _parts(values[code])}
+        marks = {row: set(_parts(values[codes[row]])) - usual for row in rows}
+        shared = Counter(part for parts in marks.values() for part in parts)
+        repeat = 2 * np.count_nonzero(counts == 1) < counts.sum()
+        for row, parts in marks.items():
+            if any(repeat or row in ends or shared[part] > 1 or TOTAL.fullmatch(part) for part in parts):
+                labelled.add(row)
+    return sorted(set(rows) - labelled)
 
 
 def _doubles(rows: np.ndarray) -> bool:
