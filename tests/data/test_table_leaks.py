@@ -282,7 +282,7 @@ def test_numbers_in_the_unit_of_the_training_pass(tmp_path):
     schema, seconds = load(path).schema, saved(frame(wait=[1800, 5700, 120000, 720]), tmp_path / "a.csv")
     assert np.array_equal(inputs(seconds, schema), inputs(path, schema))
     schema = load(seconds).schema
-    for waits in ([720, 730], [130000, 200000], [0]):  # the smallest, some beyond the largest, and none
+    for waits in ([720, 730], [130000, 200000], [500, 600], [0]):  # also just outside the range
         assert predicted(saved(frame(wait=waits), tmp_path / "b.csv"), schema).test_count == 200
     assert predicted(saved(frame(wait=[1, 2]), tmp_path / "b.csv"), schema, numbers=("wait",)).test_count == 200
 
@@ -294,3 +294,20 @@ def test_a_text_that_repeats_does_not_replace_the_numbers(tmp_path):
     assert load(path, ignore="Text").kind == "features" and load(path, inputs="Text").kind == "texts"
     for name, texts in (("Text", wordings), ("text", wordings[:30])):
         assert load(saved(frame(**{name: texts}), tmp_path / "b.csv")).kind == "texts"
+
+
+def test_copies_of_a_rating_stay_together_also_when_they_are_appended(tmp_path):
+    random = np.random.default_rng(0)
+    users, items = np.divmod(random.permutation(40 * 100)[:600], 100)
+    table = pd.DataFrame({"userId": users, "movieId": items, "rating": random.integers(1, 6, 600)})
+    table["timestamp"] = random.integers(9e8, 15e8, 600)
+    once = load(path := saved(table, tmp_path / "a.csv"))
+    saved(pd.concat([table, table]), path)
+    for twice in (load(path), read(path, None, Options(), schema=once.schema)):
+        assert np.array_equal(twice.test_batch(slice(None))[0][1], np.tile(once.test_batch(slice(None))[0][1], (2, 1)))
+
+
+def test_a_workbook_of_a_folder_may_be_open_in_excel(tmp_path):
+    folder = saved(frame(30), tmp_path / "books/a.xlsx").parent
+    (folder / "~$a.xlsx").write_bytes(b"\x05owner".ljust(165))
+    assert load(folder).count + load(folder).test_count == 30

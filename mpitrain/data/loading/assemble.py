@@ -14,7 +14,7 @@ import numpy as np
 
 from mpitrain.data.loading.cache import SMALL
 from mpitrain.data.loading.chunked import Chunked, chunked_in
-from mpitrain.data.loading.copies import split_with_copies
+from mpitrain.data.loading.copies import split_with_copies, tenth_of_each_class
 from mpitrain.data.loading.fitting import check_kind, fitted_classes, fitted_inputs
 from mpitrain.data.loading.holdout import (
     BLOCKS,
@@ -102,7 +102,9 @@ def assemble(request: Request, found: Found) -> Labelled:
     if len(parts) == 1:
         split, how = _split(request, found, parts[0], counts)
         if found.cells is not None and request.rules.keeps_copies_together:
-            together, judged = split_with_copies(request, found.identity, found.cells, _both(parts[0])[1], len(counts))
+            targets = _both(parts[0])[1]
+            choose = partial(tenth_of_each_class, targets, len(counts))
+            together, judged = split_with_copies(request, found.identity, found.cells, targets, choose)
             found = found._replace(schema=replace(found.schema, _judged_rows=judged))
             if together is not None:
                 split, how = together, f"{how}; copies of a row stay together"

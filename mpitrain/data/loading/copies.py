@@ -10,7 +10,7 @@ rows of their kind, and each copy follows its original. Equal rows are no copies
 These three are judged by the rows that the table had when its run began. So rows that are appended move no others.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import numpy as np
@@ -31,10 +31,11 @@ AT_ONCE = 1 << 18  # cells
 
 
 def split_with_copies(
-    request: Request, identity: Any, inputs: Rows, targets: Rows, classes: int
+    request: Request, identity: Any, inputs: Rows, targets: Rows, choose: Callable[[np.ndarray], np.ndarray]
 ) -> tuple[Chosen | None, int]:
     """Return a split that keeps copies together, or None if there are none. Call it on the whole team.
 
+    `choose` gets the places of all rows that are no copies, and returns those to hold out.
     Also return by how many rows the table is judged, for its schema; 0 if its equal rows are no copies.
     """
     count = len(inputs)
@@ -51,7 +52,8 @@ def split_with_copies(
 
         def before() -> Iterator[np.ndarray]:
             if (originals := _originals(hashes(), judged)) is not None:
-                yield Chosen.at(count, _held_out(originals, targets, classes)).before
+                held = choose(np.flatnonzero(originals == np.arange(count)))
+                yield Chosen.at(count, np.flatnonzero(np.isin(originals, held))).before
 
         draft.fill("hashes", "comparing the rows", (count, 2), np.uint64, of_rows, 1 + AT_ONCE // inputs.shape[1])
         is_chance = request.schema is None and request.once(lambda: _meet_by_chance(inputs, targets, hashes()))
@@ -108,9 +110,7 @@ def _originals(hashes: np.ndarray, judged: int) -> np.ndarray | None:
     return originals if (originals != places).any() else None
 
 
-def _held_out(originals: np.ndarray, targets: Rows, classes: int) -> np.ndarray:
-    """Return the places of a tenth of each class's originals, and of their copies."""
-    places = np.flatnonzero(originals == np.arange(len(originals)))
+def tenth_of_each_class(targets: Rows, classes: int, places: np.ndarray) -> np.ndarray:
+    """Return a tenth of the `places` of each class; without classes, every tenth."""
     labels = np.asarray(targets[:])[places] if classes else np.zeros(len(places), np.uint8)
-    held = places[np.concatenate(list(by_class(labels, np.bincount(labels).tolist())))]
-    return np.flatnonzero(np.isin(originals, held))
+    return places[np.concatenate(list(by_class(labels, np.bincount(labels).tolist())))]

@@ -7,7 +7,7 @@ from itertools import starmap
 
 import numpy as np
 
-from mpitrain.data.loading.fitting import NARROW, numbers_of
+from mpitrain.data.loading.fitting import numbers_of
 from mpitrain.data.readers.tables.cells import FEW_CLASSES, NO_CLASS, number_text, numbers
 from mpitrain.data.readers.tables.columns import ID_NAME, NO_NAME, Profile, is_row_name
 from mpitrain.data.readers.tables.dates import END_OF_TIME, SHORT_YEAR, holds_numbers, may_be_serial
@@ -22,6 +22,7 @@ MOST_NAMED = 100  # columns
 DIFFERENT_AMONG = 1009  # rows
 BEYOND_CHANCE = 10  # rows without the most frequent target; with fewer, an input may agree with it by chance
 
+OTHER_SCALE = 300  # a factor, as between seconds and milliseconds; a series may well grow a hundredfold
 YEAR_2040 = 25567  # days since 1970
 
 
@@ -298,12 +299,9 @@ def _of_units(table: Table, columns: Sequence[Column], extents: dict[str, Extent
 
 
 def _is_on_other_scale(extent: Extent, trained: Quantity) -> bool:
-    """Return whether new numbers vary, are all outside the `trained` range, and are many times larger or smaller."""
-    small, large = sorted((max(-extent.low, extent.high), max(-trained.low, trained.high)))
-    are_apart = (
-        extent.low < extent.high < trained.low < trained.high or trained.low < trained.high < extent.low < extent.high
-    )
-    return are_apart and large > NARROW * small
+    """Return whether new numbers vary, are all outside the `trained` range, and both ends differ by a large factor."""
+    (low, high), (next_low, next_high) = sorted([(extent.low, extent.high), (trained.low, trained.high)])
+    return 0 < low < high < next_low < next_high and min(next_low / low, next_high / high) > OTHER_SCALE
 
 
 def _is_of_other_size(extent: Extent, trained: Quantity, unit: str) -> bool:

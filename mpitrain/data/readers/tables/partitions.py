@@ -26,9 +26,11 @@ def files_in_use(names: Sequence[str], request: Request) -> list[str]:
     """Return the files of a folder that belong to its table: no empty parts, and none that its writer would skip.
 
     Spark and pyarrow skip a file or folder whose name begins with _, such as _SUCCESS and _temporary/, unless it names
-    a column. Hugging Face's datasets keeps what it has computed from a table beside it.
+    a column. Hugging Face's datasets keeps what it has computed beside a table, and Excel a lock beside an open one.
     """
-    names = [name for name in names if not re.fullmatch(r"cache-[0-9a-f]{16}\w*\.arrow", Path(name).name)]
+    names = [
+        name for name in names if not re.fullmatch(r"cache-[0-9a-f]{16}\w*\.arrow|~\$.*\.xls[xm]", Path(name).name)
+    ]
     if request.rules.refuses_doubts or request.purpose != "train":
         names = _without_removed(names, request.path)
     names = [

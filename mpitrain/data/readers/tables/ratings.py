@@ -10,6 +10,7 @@ of how often user and item occur in the part to train on. (Not their mean rating
 rating can be told, since the sum of all the user's ratings is learnt with the id.)
 
 One row in ten is held out, by a hash of its number, so that it does not matter how a file is sorted.
+A copy of a row follows its original.
 """
 
 from collections.abc import Iterator, Sequence
@@ -21,6 +22,7 @@ import numpy as np
 
 from mpitrain.data.loading.assemble import sampled
 from mpitrain.data.loading.cache import SMALL, Draft
+from mpitrain.data.loading.copies import split_with_copies
 from mpitrain.data.loading.holdout import Chosen, Split, Subset
 from mpitrain.data.loading.request import Request
 from mpitrain.data.readers.tables.cells import number_text
@@ -135,7 +137,7 @@ def read_ratings(table: Table) -> Ratings:
     table.account([one.name for one in columns], [one.name for one in targets], dict.fromkeys(table.names, why))
     prepared = table.prepare([*columns, *targets], Conversion(len(targets)))
     cells = prepared.cells
-    split, how = _split(request, prepared)
+    split, how, judged = _split(request, prepared)
     least = _least_liked(table, targets, prepared)
     trained = split if schema is None else None
     counts = request.prepared(
@@ -168,6 +170,7 @@ def read_ratings(table: Table) -> Ratings:
             targets=(roles[2],),
             quantities=quantities_of(table, [*meant, *targets], prepared),
             liked=least,
+            _judged_rows=judged,
             edition=request.rules.edition,
         )
     encoder = RatingsEncoder(request, schema, columns, prepared, found, labelled=bool(targets))
@@ -200,26 +203,31 @@ def _least_liked(table: Table, targets: Sequence[Column], prepared: Prepared) ->
     return schema.liked
 
 
-def _split(request: Request, prepared: Prepared) -> tuple[Split | Chosen | None, str]:
-    """Return which rows are held out, None if all are, and that in words."""
+def _split(request: Request, prepared: Prepared) -> tuple[Split | Chosen | None, str, int]:
+    """Return which rows are held out, None if all are; that in words; and how many were searched for copies."""
     count = len(prepared.cells)
     if request.purpose != "train":
-        return None, "all"
+        return None, "all", 0
     if prepared.parts[1:]:
-        return Split(count, count, count - prepared.train), "as the data come"
+        return Split(count, count, count - prepared.train), "as the data come", 0
 
     def held() -> Iterator[np.ndarray]:
         return (
             start + np.flatnonzero(held_out(min(AT_ONCE, count - start), start)) for start in range(0, count, AT_ONCE)
         )
 
-    split = Chosen.of(request, ["split of ratings", count], count, held)
+    together, judged = None, 0
+    if request.rules.keeps_copies_together and count > 1:
+        inputs, targets = prepared.cells[:, :-1], prepared.cells[:, -1]
+        identity = ["ratings", prepared.identity]
+        together, judged = split_with_copies(request, identity, inputs, targets, lambda at: at[held_out(count)[at]])
+    split = Chosen.of(request, ["split of ratings", count], count, held) if together is None else together
     if 0 in (split.train_count, split.test_count):
         part = "held out" if split.train_count else "to train on"
         raise UsageError(
             f"{request.path}: {counted(count, 'rating')}, none of them {part}, expected at least some dozens"
         )
-    return split, "a tenth, by a hash"
+    return split, "a tenth, by a hash" + "; copies of a row stay together" * (together is not None), judged
 
 
 def _is_feature(at: int, column: Column, distinct: int) -> bool:
