@@ -36,7 +36,7 @@ from mpitrain.ops.flat import drop_tiny
 from mpitrain.parallel.compressors import Compressor, compressor_for
 from mpitrain.parallel.error_feedback import ErrorFeedback
 from mpitrain.parallel.pieces import fragments_of, whole_of
-from mpitrain.parallel.strategies.own_models import OwnModels
+from mpitrain.parallel.strategies.from_start import FromStart
 from mpitrain.parallel.update import Update
 from mpitrain.world import Work, World
 
@@ -46,7 +46,7 @@ MOMENTUM, MOMENTUM_ON_A_GRAPH = 0.9, 0.5
 TRIED_GAMMAS = 0.75, 0.6, 0.45, 0.3
 
 
-class DiLoCo(OwnModels):
+class DiLoCo(FromStart):
     """Streaming DiLoCo: local steps, and an outer optimiser with Nesterov momentum on the mean change of the models.
 
     The model is cut into `fragments`, and each is exchanged once in `every` steps. With `compress`, the whole model is
@@ -58,7 +58,6 @@ class DiLoCo(OwnModels):
     kept = ("start", "velocity", "sent", "message")
     _more_vectors = 4
     recipe: ClassVar[Mapping[str, Any]] = {"optimiser": "adamw", "lr": 1e-3, "weight_decay": 0.01}
-    _anchors = ("start", "sent")  # earlier states of the masters, which follow weights that a program loads
 
     def __init__(
         self,
@@ -78,8 +77,10 @@ class DiLoCo(OwnModels):
     ):
         super().__init__(world, layout, updating, **options)
         self.every, self.outer_lr, self.momentum = every, outer_lr, momentum
-        self.start, self.velocity = self._common_start(), self.masters * 0
+        self._keep_start()
+        self.velocity = self.masters * 0
         self.sent = self.masters.copy()  # this rank's model when its fragments set out
+        self._anchors += ("sent",)
         self.message = world.empty(layout.count, self.masters.dtype)
         self.message[...] = 0
         if compress is not None:
@@ -135,6 +136,8 @@ class DiLoCo(OwnModels):
         fragment = self._due(step)
         assert fragment is not None
         self._pulls = []
+        if self._gossip is None:  # else the pull brings the starts together
+            self._join_starts(self.fragments[fragment])
         for span in self.fragments[fragment]:
             self.sent[span] = self.masters[span]
             self.message[span] = self.start[span] - self.sent[span]

@@ -13,20 +13,18 @@ from mpitrain.nn.layout import Layout
 from mpitrain.ops.flat import tiles_of
 from mpitrain.parallel.compressors import Compressor, compressor_for
 from mpitrain.parallel.error_feedback import ErrorFeedback
-from mpitrain.parallel.strategies.own_models import OwnModels
+from mpitrain.parallel.strategies.from_start import FromStart
 from mpitrain.parallel.update import Update
 from mpitrain.world import World
 
 
-class LocalSGD(OwnModels):
+class LocalSGD(FromStart):
     """Local SGD: each rank trains alone, and all average their models once in `every` steps.
 
     With `compress`, they average the compressed change of each model since the last exchange.
     """
 
     collectives = ("allreduce",)
-
-    _anchors = ("start",)  # earlier states of the masters, which follow weights that a program loads
 
     def __init__(
         self,
@@ -45,7 +43,8 @@ class LocalSGD(OwnModels):
             self.plans = [world.plan("allreduce", self.masters, op="mean", algorithm=algorithm)]
         else:  # the compressor makes its own calls
             self.feedback = ErrorFeedback(world, compressor_for(compress, layout, world.rank), self.masters)
-            self.start, self.kept = self._common_start(), ("start",)
+            self.kept = ("start",)
+            self._keep_start()
 
     def learn(self, lr: float) -> bool:
         moved = super().learn(lr)
@@ -56,6 +55,7 @@ class LocalSGD(OwnModels):
                     self.plans[0].run()
                 else:
                     self.masters -= self.start
+                    self._join_starts()
                     self.feedback.average(self.masters)
                     for tile in tiles_of(self.masters):
                         self.masters[tile] += self.start[tile]

@@ -20,7 +20,7 @@ import numpy as np
 from mpitrain.base.array import Array, assign, namespace, to_host
 from mpitrain.base.process.ownership import is_ours
 from mpitrain.collectives.source_lines import begins
-from mpitrain.engines.agreement import differs, first_rank
+from mpitrain.engines.agreement import first_rank
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.nn.layout import Layout
@@ -71,18 +71,6 @@ class OwnModels(Strategy):
         self.number = 0  # of the step
         self.seconds = 0.0  # that this step has spent on others
         self._counted = 0.0  # until when
-
-    def _common_start(self) -> Array:
-        """Give all replicas the first one's model, and return a copy of it. Collective.
-
-        A strategy that exchanges only changes needs that: it would never remove a difference between the first models.
-        """
-        if differs(self.world, checksum([self.masters])):
-            self.world.bcast(self.masters)
-            if self.update.average is not None:
-                self.update.average.average[...] = self.masters
-            self.publish()
-        return self.masters.copy()
 
     def begin(self, step: int) -> None:
         self.number, self._mean = step, None

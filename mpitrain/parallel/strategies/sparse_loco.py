@@ -27,17 +27,18 @@ from mpitrain.base.array import Array
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import GraphLike
 from mpitrain.collectives.graphs import is_endless
+from mpitrain.engines.agreement import first_rank
 from mpitrain.errors import UsageError
 from mpitrain.nn.layout import Layout
 from mpitrain.ops.flat import drop_tiny
 from mpitrain.parallel.compressors import SPARSE_SHARE, ChunkedTopK, Compressor, compressor_for, without_later_copies
 from mpitrain.parallel.strategies.diloco import DiLoCo, outer_graph
-from mpitrain.parallel.strategies.own_models import OwnModels
+from mpitrain.parallel.strategies.from_start import FromStart
 from mpitrain.parallel.update import Update
 from mpitrain.world import World
 
 
-class SparseLoCo(OwnModels):
+class SparseLoCo(FromStart):
     """SparseLoCo, which is `diloco` with the compressor `topk`: local steps, and a sparse outer step once in `every`.
 
     Of `compress`, only its `share` counts. As with any compressor, the model travels at once, whatever `fragments` is.
@@ -47,7 +48,6 @@ class SparseLoCo(OwnModels):
     recipe = DiLoCo.recipe
     kept: tuple[str, ...] = ("start", "error")
     _more_vectors = 1
-    _anchors = ("start",)  # an earlier state of the masters, which follows weights that a program loads
 
     def __init__(
         self,
@@ -67,12 +67,13 @@ class SparseLoCo(OwnModels):
     ):
         super().__init__(world, layout, updating, **options)
         self.every, self.outer_lr, self.momentum, self.gamma = every, outer_lr, momentum, gamma
-        self.start, self.error = self._common_start(), np.zeros_like(self.masters)
+        self._keep_start()
+        self.error = np.zeros_like(self.masters)
         share = getattr(compress, "keywords", {}).get("share", SPARSE_SHARE)
         if graph:
             found = outer_graph(graph, world.size, algorithm)
             self._graph, self.collectives = found.name, ("gossip",)
-            self.lead, self.kept = np.zeros_like(self.masters), (*self.kept, "lead")
+            self.lead, self.kept = np.zeros_like(self.masters), (*self.kept, "lead", "has_moved")
             share /= self._merge_rounds(found)
         self.compressor = compressor_for(partial(ChunkedTopK, share=share), layout, world.rank)
 
@@ -107,6 +108,10 @@ class SparseLoCo(OwnModels):
             with self.exchanging():
                 self.error *= self.momentum
                 self.error += self.start - self.masters
+                if self._graph:
+                    self._mix_starts()
+                else:
+                    self._join_starts()
                 if self._graph and self.outer_lr:
                     self.error += self.gamma / self.outer_lr * self.lead
                 drop_tiny(self.error)
@@ -119,16 +124,28 @@ class SparseLoCo(OwnModels):
                 self.masters[...] = self.start
         return moved
 
-    def _tell_neighbours(self, packed: Array) -> None:
-        """Send the `packed` part of the error, and move `start` by it and by what the neighbours send."""
+    def _mix_starts(self) -> None:
+        """Make `start` the mean of the shown models again, if a program has moved it on any rank. Collective."""
+        if self._may_differ and first_rank(self.world, bool(self.has_moved)) is not None:
+            self.lead += self.start
+            self.start[...] = sum(weight * shown for weight, shown in self._exchanged(self.lead))
+            self.lead -= self.start
+        self._may_differ, self.has_moved = False, 0
+
+    def _exchanged(self, own: Array) -> list[tuple[float, Array]]:
+        """Send an array to the neighbours. Return theirs and this one, each with its weight."""
         world = self.world
-        coming = {peer: np.empty_like(packed) for peer in self._weights if peer != world.rank}
+        coming = {peer: np.empty_like(own) for peer in self._weights if peer != world.rank}
         works = [world.start_recv(buffer, peer) for peer, buffer in coming.items()]
-        works += [world.start_send(packed, peer) for peer in sorted(self._hearing)]
-        self.compressor.add(packed, self.error, -1.0)
-        self.compressor.add(packed, self.lead, -self.outer_lr)
+        works += [world.start_send(own, peer) for peer in sorted(self._hearing)]
         for work in works:
             work.wait()
-        for peer, weight in sorted(self._weights.items()):
-            self.compressor.add(coming.get(peer, packed), self.start, -self.outer_lr * weight)
-            self.compressor.add(coming.get(peer, packed), self.lead, self.outer_lr * weight)
+        return [(weight, coming.get(peer, own)) for peer, weight in sorted(self._weights.items())]
+
+    def _tell_neighbours(self, packed: Array) -> None:
+        """Send the `packed` part of the error, and move `start` by it and by what the neighbours send."""
+        self.compressor.add(packed, self.error, -1.0)
+        self.compressor.add(packed, self.lead, -self.outer_lr)
+        for weight, heard in self._exchanged(packed):
+            self.compressor.add(heard, self.start, -self.outer_lr * weight)
+            self.compressor.add(heard, self.lead, self.outer_lr * weight)

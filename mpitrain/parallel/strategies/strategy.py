@@ -176,6 +176,13 @@ class Strategy(NativeArguments):
         self._attributes = attributes = CustomAttributes([holder], self.masters)
         attributes.begin()
 
+    def _expect_writes(self) -> None:
+        """Take note that the program may write into the masters before the next step. All ranks are told so."""
+
+    def _followers(self) -> list[Array]:
+        """Return the earlier states of the masters that must take the weights which a program loads."""
+        return []
+
     def _is_vector(self, array: Array) -> bool:
         """Return whether an array of the state has a number for each of the masters."""
         return bool(array.shape == self.masters.shape)

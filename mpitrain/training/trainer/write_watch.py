@@ -179,6 +179,7 @@ class WriteWatch:
             if self._types is not self._frozen.types:  # a stored run has brought others
                 self._annotate()
             self._replica.show()
+            self._strategy._between_replicas._expect_writes()
         if (self._sees_writes or self._frozen.types) and (meets or self._before is None):
             self.masters.refresh()
             self._before = self._checksums()
@@ -350,7 +351,7 @@ class WriteWatch:
                     f"the model was given {name} of shape {np.shape(array)}, expected {shapes.get(name, 'none')} as "
                     f"when the trainer was made; make a new trainer"
                 )
-        following = [getattr(between, name) for name in getattr(between, "_anchors", ()) if hasattr(between, name)]
+        following = between._followers()
         if is_loaded and strategy.update.average is not None:
             following.append(strategy.update.average.average)
         followers = [dict(pieces(vector, layout, strategy.part)) for vector in following]

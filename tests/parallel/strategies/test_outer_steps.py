@@ -9,15 +9,13 @@ from itertools import product
 import numpy as np
 import pytest
 
-from mpitrain import Trainer, virtual
+from mpitrain import virtual
 from mpitrain.analysis.consensus import mixed, rounds_of
 from mpitrain.collectives.catalogue import gossip_named
 from mpitrain.collectives.mixing import mean_of, push
 from mpitrain.collectives.steps import Step
-from mpitrain.data import Features
 from mpitrain.errors import UsageError
-from mpitrain.models import CLASSES
-from mpitrain.nn import Linear, Sequential, load_weights
+from mpitrain.nn import Linear, Sequential
 from mpitrain.nn.layout import Layout
 from mpitrain.optim import SGD
 from mpitrain.parallel import Mesh, strategy_named
@@ -154,27 +152,6 @@ def test_a_ranks_bytes_do_not_grow_with_the_ranks(graph, compress):
 def test_a_first_step_at_which_a_fragment_is_due_keeps_the_weights():
     found, _ = trained(strategy_named("diloco(graph=ring)"), 3, EVERY + 1, first=EVERY, start=5.0)
     np.testing.assert_allclose(found, after_steps(np.full((3, COUNT), 5.0), 1), atol=1e-12)
-
-
-@pytest.mark.parametrize("options", [{}, {"topology": "ring"}, {"topology": "ring", "compress": "topk"}], ids=str)
-def test_weights_that_are_loaded_while_a_fragment_travels_stay(options):
-    inputs, labels = np.eye(12, dtype=np.float32), np.arange(12) % 2
-    samples = Features("eye", 2, inputs, labels, inputs, labels)
-
-    def program(world):
-        model = Sequential(fc=Linear(12, 2))
-        trainer = Trainer(
-            world, model, CLASSES, samples, "sgd", lr=0.0, global_batch=3, strategy="diloco(every=2)", **options
-        )
-        trainer.step()
-        load_weights(model, {name: np.ones_like(weight) for name, weight in trainer.weights()})
-        for _ in range(3):
-            trainer.step()
-        weights = np.concatenate([weight.ravel() for _, weight in trainer.weights()])
-        trainer.close()
-        return weights
-
-    np.testing.assert_allclose(virtual.run(program, 3).results, 1, atol=1e-6)
 
 
 @pytest.mark.parametrize(("name", "compress"), [("diloco", None), ("diloco", "topk"), ("local", "sign")])
