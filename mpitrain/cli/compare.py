@@ -103,6 +103,7 @@ def compare(
     if not configs:
         raise UsageError(f"compare {' '.join(typed)!r}: expected names of strategies, such as ring tree gossip")
     _say_what_applies(options, configs)
+    configs = _with_one_optimiser(options, configs)
     mark = blake2b(repr((configs, seeds)).encode(), digest_size=3).hexdigest()
     trials = [
         Trial(entry, replace(one, seed=seed, name=run_name(entry, mark)).completed())
@@ -184,6 +185,15 @@ def _say_what_applies(options: Config, configs: Mapping[str, Config]) -> None:
                 f"found {', '.join(configs)}"
             )
         print(f"{as_typed(options, 'topology')} is the graph of {', '.join(taking)}", flush=True)
+
+
+def _with_one_optimiser(options: Config, configs: dict[str, Config]) -> dict[str, Config]:
+    """Give all entries the model's optimiser if their defaults differ and there is --lr, which suits only one."""
+    if options.lr is None or len({one.recipe.optimiser for one in configs.values()}) == 1:
+        return configs
+    optimiser = options.entry.recipe.optimiser
+    print(f"{as_typed(options, 'lr')} is one rate for all, so all use --optimiser {optimiser}", flush=True)
+    return {entry: replace(one, optimiser=optimiser) for entry, one in configs.items()}
 
 
 def _check_plot(plot: Path | None, configs: Sequence[Config], config_file: Path | None) -> None:

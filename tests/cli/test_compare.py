@@ -248,7 +248,19 @@ def test_a_topology_is_the_graph_of_those_strategies_that_leave_theirs_open(here
     assert code == 2 and "expected a strategy that takes this graph" in err
 
 
-def test_a_list_of_topologies_is_told_how_to_compare_graphs(here):
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [([], "adamw"), (["--lr", 0.1], "sgd"), (["--lr", 0.001, "--optimiser", "adamw"], "adamw")],
+)
+def test_one_rate_is_for_one_optimiser(here, tmp_path, options, expected):
+    code, out, _ = here("compare", "sync", "diloco", *TINY, *options)
+    (stored,) = tmp_path.glob("runs/*diloco*/config.toml")
+    assert code == 0 and f'optimiser = "{expected}"' in stored.read_text()
+    assert ("--lr 0.1 is one rate for all, so all use --optimiser sgd\n" in out) == (expected == "sgd")
+
+
+def test_a_list_of_topostoredies_is_told_how_to_compare_graphs(here):
     code, _, err = here("compare", "ring", "sgp", "--virtual", 4, "--topology", "ring,star")
     assert code == 2 and err.endswith('write: compare "sgp(graph=ring)" "sgp(graph=star)"\n')
 
