@@ -56,6 +56,8 @@ def parsed(content: bytes, source: str) -> Any:
         places.append(f"{source}:{number}")
         if not all(map(_is_number, cells)):
             raise ScheduleError(f"{places[-1]}: found {whole.strip()!r:.60}: {EXPECTED}")
+        if len(rows) == 1 and len(rows[0]) == 1 < len(cells):
+            raise ScheduleError(f"{places[0]}: found one number: {EXPECTED}; if it counts the nodes, delete this line")
         if rows and len(cells) != len(rows[0]):
             raise ScheduleError(f"{places[-1]}: {len(cells)} numbers, but {len(rows[0])} in {places[0]}: {EXPECTED}")
         rows.append([_number(cell) for cell in cells])

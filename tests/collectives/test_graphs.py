@@ -224,6 +224,7 @@ WRONG_FILES = {
     "1 2\n2 3\n3 4\n": "g.txt: it has 5 ranks, expected 4; ranks count from 0",
     "0 1\n\n1 x\n": "g.txt:3: found '1 x': expected an edge such as `0 1` or `0 -> 1` in each line, or a square matrix",
     "0 1\n1 2\n2 3 0.5\n": "g.txt:3: 3 numbers, but 2 in ",
+    "4\n0 1\n1 2\n2 3\n": "or a square matrix; if it counts the nodes, delete this line",
     "#N/A,1\n1,2\n2,3\n3,0\n": "g.txt:1: found '#N/A,1'",
     "0 1\n1 2\n2 -3\n": "g.txt:3: found 2 -3: expected two ranks, counted from 0",
     "0 1\n1 2\n2 1e30\n": "g.txt:3: found 2 1e+30: expected two ranks",
