@@ -1,13 +1,11 @@
 """Replicas that exchange only how far their models have moved from a `start`, compressed or for an outer optimiser.
 
 A program's write into the weights is no such move: it must be neither amplified nor compressed. So it moves `start`,
-too. Only as far as it takes back a replica's own move, as a mask or a clamp does, it counts as a step:
+too. Where that leaves the replicas with different starts, they take the exact mean of these at their next exchange.
 
-    start ------- model            before
-    start -- model                 a write that takes back part of the move
-       start ------- model         a write that goes further
-
-Where that leaves the replicas with different starts, they take the exact mean of these at their next exchange.
+But some writes are part of the local steps, and must keep their balance with these. So a write counts as a step as far
+as it takes back the replica's move, as a mask or a clamp does; or as far as it recurs, as a decay does: up to twice the
+largest change that was written one step earlier.
 """
 
 from collections.abc import Mapping, Sequence
@@ -26,6 +24,7 @@ class FromStart(OwnModels):
     _unwritten: Array | None = None  # the masters before the program had its turn, since the last step
     _may_differ = False  # the starts may have been moved; the same on all ranks
     has_moved = 0  # 1 if this rank's has been
+    largest_write = earlier_write = 0.0  # the largest change of a weight by the program: after this step, and the last
 
     def _keep_start(self) -> None:
         """Give all replicas the first one's model, and keep a copy of it as `start`. Collective."""
@@ -40,6 +39,7 @@ class FromStart(OwnModels):
         self._may_differ = True
         if self._anchors and self._unwritten is None:
             self._unwritten = self.masters.copy()
+            self.kept = tuple(dict.fromkeys([*self.kept, "largest_write", "earlier_write"]))
 
     def _followers(self) -> list[Array]:
         self.has_moved = 1
@@ -49,11 +49,15 @@ class FromStart(OwnModels):
         """Move the anchors by what the program has written since `_expect_writes`."""
         if self._unwritten is None:
             return
-        xp = namespace(self.masters)
+        xp, recurring = namespace(self.masters), 2 * self.earlier_write
+        if recurring and (self._unwritten == self.start).all():  # all replicas are equal, and so shall their shifts be
+            recurring = 0.0
         for tile in tiles_of(self.masters):
             if (self.masters[tile] != self._unwritten[tile]).any():
                 old, new = self._unwritten[tile] - self.start[tile], self.masters[tile] - self.start[tile]
-                shift = new - xp.minimum(xp.maximum(new, xp.minimum(old, 0)), xp.maximum(old, 0))
+                least, most = xp.minimum(old - recurring, 0), xp.maximum(old + recurring, 0)
+                shift = new - xp.minimum(xp.maximum(new, least), most)
+                self.largest_write = max(self.largest_write, float(abs(new - old).max()))
                 self.has_moved = self.has_moved or int(shift.any())
                 for name in self._anchors:
                     getattr(self, name)[tile] += shift
@@ -70,6 +74,7 @@ class FromStart(OwnModels):
         super().begin(step)
         self._follow_writes()
         self._unwritten = None
+        self.earlier_write, self.largest_write = self.largest_write, 0.0
 
     def own_state(self) -> dict[str, Array]:
         self._follow_writes()

@@ -10,6 +10,7 @@ from mpitrain.callbacks import Callback
 from mpitrain.data import Features
 from mpitrain.models import CLASSES
 from mpitrain.nn import Linear, Sequential, load_weights
+from mpitrain.optim import SGD
 
 INPUTS, LABELS = np.eye(12, dtype=np.float32), np.arange(12) % 2
 SAMPLES = Features("eye", 2, INPUTS, LABELS, INPUTS, LABELS)
@@ -119,3 +120,22 @@ def test_a_mask_before_each_step_costs_no_bytes_of_a_compressed_exchange(way):
     plain, pruned = (on_ranks(way, partial(program, masked), lr=0.5)[0] for masked in ([], [0, 1, 2]))
     assert pruned[0] == plain[0]
     assert pruned[1] < 0.6
+
+
+@pytest.mark.thorough
+def test_a_decay_that_is_written_after_each_step_ends_where_it_does_under_sync():
+    """At rest, `lr * gradient` balances the decay, whatever the outer optimiser does to both."""
+
+    def program(trainer):
+        for _ in range(60):
+            trainer.step()
+            write(trainer, 0.8 * weight_of(trainer))
+        return weight_of(trainer).copy()
+
+    def run(strategy, world):
+        model = Sequential(fc=Linear(12, 2))
+        optimiser = partial(SGD, momentum=0.0)
+        return program(Trainer(world, model, CLASSES, SAMPLES, optimiser, strategy, lr=1.0, global_batch=12))
+
+    found, expected = (virtual.run(partial(run, one), 1).results for one in ("diloco(every=2, momentum=0.5)", "sync"))
+    np.testing.assert_allclose(found, expected, atol=2e-3)
