@@ -75,6 +75,9 @@ def loaded(text, states, run=None):
     return results[0][0], [kept for _, kept in results]
 
 
+OF_LOCAL = ["earlier_write", "error", "largest_write", "start"]
+
+
 def vector(state, name):
     return np.sort(np.concatenate([one.ravel() for key, one in state.items() if key.split("/")[0].endswith(name)]))
 
@@ -83,9 +86,9 @@ def vector(state, name):
 @pytest.mark.parametrize(
     ("was", "now", "left"),
     [
-        ("local+topk", "diloco(every=8)+bf16", ["error", "start"]),
+        ("local+topk", "diloco(every=8)+bf16", OF_LOCAL),
         pytest.param("local+topk", "local(every=2)+topk(share=0.5)", [], marks=pytest.mark.thorough),
-        pytest.param("local+topk", "local+bf16", ["error", "start"], marks=pytest.mark.thorough),
+        pytest.param("local+topk", "local+bf16", OF_LOCAL, marks=pytest.mark.thorough),
         pytest.param("sync+topk", "local+topk", ["error"], marks=pytest.mark.thorough),
         pytest.param("dpsgd", "diloco", [], marks=pytest.mark.thorough),
         pytest.param("sgp", "dpsgd", ["average_weight", "weight"], marks=pytest.mark.thorough),
