@@ -25,7 +25,7 @@ from datetime import date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
 from fractions import Fraction
-from functools import cache
+from functools import cache, partial
 from hashlib import blake2b
 from itertools import chain, count, repeat
 from operator import attrgetter, is_, methodcaller
@@ -37,7 +37,7 @@ import numpy as np
 
 from mpitrain.base.array import namespace, to_host
 from mpitrain.base.files.tensor_files import dtype_named
-from mpitrain.base.messages.secrets import without_secrets
+from mpitrain.base.messages.secrets import is_secret, without_secrets
 from mpitrain.base.process.ownership import Owner, is_ours, owner_of, package_of
 from mpitrain.nn.layer import Layer
 from mpitrain.ops.tape.traced import Traced, constant
@@ -49,6 +49,7 @@ PLAIN = (type(None), bool, int, float, str)
 HALVES = ("float16", "bfloat16")
 CONTAINERS = (dict, list, deque, set, frozenset, tuple)
 LARGE = 256  # items of a container
+LONG = 10_000  # characters of a text
 FACTORIES: dict[str, Any] = {"int": int, "float": float, "list": list, "dict": dict, "set": set}
 
 AS_TEXT: dict[type, tuple[Any, Any]] = {
@@ -116,24 +117,32 @@ def _without_places(tree: Any) -> Any:
     return {key: _without_places(one) for key, one in tree.items() if key not in omitted}
 
 
-def public_tree(tree: Any, name: str, in_lists: bool = True) -> Any:
-    """Return the tree of a value of this `name`, in which each text with a secret is left to the program.
+def has_secret(name: str, text: str) -> bool:
+    """Return whether a text of this `name` holds a secret. A long one is data, and only its name is judged."""
+    return is_secret(name, text) if len(text) > LONG else without_secrets(text, name) != text
+
+
+def public_tree(tree: Any, name: str, in_lists: bool = True, hides: Callable[[str, str], bool] = has_secret) -> Any:
+    """Return the tree of a value of this `name`, in which each text that it `hides` is left to the program.
 
     Unless `in_lists`, the texts in a list stay: a model may have learnt ids that look like passwords.
     """
-    if isinstance(tree, str) and without_secrets(tree, name) != tree:
+    if isinstance(tree, str) and hides(name, tree):
         return {"kind": "foreign", "class": "str", "module": "builtins"}
     if not isinstance(tree, dict):
         return tree
+    if tree["kind"] == "text" and tree["class"] == "bytes":
+        with suppress(UnicodeDecodeError):
+            if hides(name, bytes.fromhex(tree["text"]).decode()):
+                return {"kind": "foreign", "class": "bytes", "module": "builtins"}
     parts: dict[str, Any] = {}
+    public = partial(public_tree, in_lists=in_lists, hides=hides)
     if "attributes" in tree:
-        parts["attributes"] = {key: public_tree(one, key, in_lists) for key, one in tree["attributes"].items()}
+        parts["attributes"] = {key: public(one, key) for key, one in tree["attributes"].items()}
     if tree["kind"] == "dict":
-        items = tree["items"]
-        parts["items"] = [[key, public_tree(one, key if type(key) is str else "", in_lists)] for key, one in items]
+        parts["items"] = [[key, public(one, key if type(key) is str else "")] for key, one in tree["items"]]
     elif "items" in tree:
-        items = tree["items"]
-        parts["items"] = [public_tree(one, name, in_lists) if in_lists or type(one) is dict else one for one in items]
+        parts["items"] = [public(one, name) if in_lists or type(one) is dict else one for one in tree["items"]]
     return tree | parts
 
 
@@ -176,9 +185,8 @@ def _is_closed_or_output(thing: Any) -> bool:
 
 def generator_state(value: Any) -> Any:
     """Return the state of a random generator of NumPy, Python or PyTorch in plain values; None for anything else."""
-    if isinstance(value, np.random.Generator | np.random.RandomState):
-        state = value.get_state(legacy=False) if hasattr(value, "get_state") else value.bit_generator.state
-        return json.loads(json.dumps(state, default=lambda array: array.tolist()))
+    if isinstance(value, np.random.Generator | np.random.RandomState | np.random.SeedSequence):
+        return json.loads(json.dumps(_numpy_state(value), default=lambda array: np.asarray(array).tolist()))
     if isinstance(value, random.Random) and not isinstance(value, random.SystemRandom):
         return json.loads(json.dumps(value.getstate()))
     if type(value) is getattr(sys.modules.get("torch"), "Generator", None):
@@ -186,10 +194,27 @@ def generator_state(value: Any) -> Any:
     return None
 
 
+def _numpy_state(generator: Any) -> Any:
+    """Return the state of a generator of NumPy, with that of its seeds once it has spawned others from them."""
+    if not isinstance(generator, np.random.Generator):
+        return generator.state if isinstance(generator, np.random.SeedSequence) else generator.get_state(legacy=False)
+    seeds: Any = generator.bit_generator.seed_seq
+    return {**generator.bit_generator.state, **({"seeds": seeds.state} if _has_spawned(seeds) else {})}
+
+
+def _has_spawned(seeds: Any) -> bool:
+    return isinstance(seeds, np.random.SeedSequence) and seeds.n_children_spawned > 0
+
+
 def set_generator_state(generator: Any, state: Any) -> None:
     """Give a generator a state that `generator_state` has returned."""
     if isinstance(generator, np.random.Generator):
         generator.bit_generator.state = state
+        seeds: Any = generator.bit_generator.seed_seq
+        if isinstance(seeds, np.random.SeedSequence) and ("seeds" in state or _has_spawned(seeds)):
+            set_generator_state(seeds, state.get("seeds", seeds.state | {"n_children_spawned": 0}))
+    elif isinstance(generator, np.random.SeedSequence):
+        np.random.SeedSequence.__init__(generator, **state)  # its attributes are read-only
     elif isinstance(generator, np.random.RandomState):
         generator.set_state(state)
     elif isinstance(generator, random.Random):
@@ -202,7 +227,10 @@ def _reseed(generator: Any, salt: int) -> None:
     """Seed a generator by its own state and a `salt`, so that it does not repeat the numbers that it had given."""
     seed = int(digest_of([generator_state(generator), salt]), 16)
     if isinstance(generator, np.random.Generator):
-        generator.bit_generator.state = type(generator.bit_generator)(seed).state
+        bits = type(generator.bit_generator)(seed)
+        set_generator_state(generator, {**bits.state, "seeds": np.random.SeedSequence(seed).state})
+    elif isinstance(generator, np.random.SeedSequence):
+        set_generator_state(generator, np.random.SeedSequence(seed).state)
     else:
         getattr(generator, "manual_seed", generator.seed)(seed % 2**32)
 
@@ -486,11 +514,13 @@ class Decoder:
 
     def _generator(self, tree: Any, own: Any, state: Any) -> Any:
         if state is not None and own is MISSING:
-            kind = getattr(np.random, state["bit_generator"], None) if isinstance(state, dict) else None
+            kind = getattr(np.random, state.get("bit_generator", ""), None) if isinstance(state, dict) else None
             if kind is not None and issubclass(kind, np.random.BitGenerator):
                 own = (np.random.Generator if tree["class"] == "Generator" else np.random.RandomState)(kind(0))
             elif tree["class"] == "Random":
                 own = random.Random(0)
+            elif tree["class"] == "SeedSequence":
+                own = np.random.SeedSequence(0)
         if state is not None and own is not MISSING:
             set_generator_state(own, state)
         return own

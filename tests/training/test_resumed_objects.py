@@ -13,9 +13,9 @@ from fractions import Fraction
 import numpy as np
 import pytest
 
-from mpitrain import Learner, StepTrainer, Trainer, UsageError, fit, load, nn, virtual
+from mpitrain import Learner, StepTrainer, Trainer, UsageError, fit, load, nn, optim, virtual
 from mpitrain.callbacks import Callback
-from mpitrain.data import Features, from_dataset
+from mpitrain.data import Features, Stream, from_dataset
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.models import NUMBERS, Task
 
@@ -530,3 +530,83 @@ def test_a_callback_may_not_replace_a_function_of_a_module_unless_that_is_not_st
     with pytest.raises(UsageError, match=r"the model: a callback has replaced the function self\.activation"):
         run(tmp_path / "a", ())
     run(tmp_path / "b", ("activation",))
+
+
+def assert_resumes_as_unbroken(folder, make):
+    """Compare the weights of two runs of the trainer that `make` returns for a number of epochs."""
+    found = {}
+    for name, epochs in (("whole", 2), ("broken", 1), ("broken", 2)):
+        fit(trainer := make(epochs), folder / name, progress="none")
+        found[name] = dict(trainer.weights())
+    np.testing.assert_equal(found["broken"], found["whole"])
+
+
+@pytest.mark.thorough
+def test_an_optimiser_gets_back_its_variables_and_the_attributes_of_its_class(tmp_path):
+    def make(epochs):
+        class Slowing(optim.Optimiser):
+            count = 0
+
+            def step(self, gradients, lr, scale, copy):
+                nonlocal factor
+                factor *= 0.9
+                Slowing.count += 1
+                self.values -= lr * factor * gradients / self.count
+
+        factor = 1.0
+        return Trainer(SoloWorld(), nn.Linear(3, 1), NUMBERS, SAMPLES, Slowing, lr=0.1, global_batch=8, epochs=epochs)
+
+    assert_resumes_as_unbroken(tmp_path, make)
+
+
+@pytest.mark.thorough
+def test_a_step_gets_back_a_class_and_its_seeds(tmp_path):
+    def make(epochs):
+        class Progress:
+            steps = 0
+
+            @classmethod
+            def advance(cls):
+                cls.steps += 1
+                return cls.steps
+
+        def step(batch):
+            shift = Progress.advance() + parent.spawn(1)[0].normal() + np.random.default_rng(seeds.spawn(1)[0]).normal()
+            learner.learn(lambda: ((learner(batch.inputs) - shift) ** 2).sum(axis=1))
+
+        parent, seeds = np.random.default_rng(0), np.random.SeedSequence(1)
+        learner = Learner(nn.Linear(3, 1), "sgd", lr=0.05)
+        return StepTrainer(SoloWorld(), {"only": learner}, step, SAMPLES, global_batch=8, epochs=epochs)
+
+    assert_resumes_as_unbroken(tmp_path, make)
+
+
+@pytest.mark.thorough
+def test_a_stream_stores_its_place_and_its_text_but_no_secret(tmp_path):
+    class Reader:
+        def __init__(self):
+            self.token, self.signing_key, self.url = "hunter2hunter2", b"hunter2-9f8e7d6c", "ftp://me:hunter2@host"
+            self.password, self.key, self.rest = None, "", ""
+
+        def __call__(self, step):
+            at = len(self.key + self.rest) % 20
+            self.password, self.key, self.rest = "hunter2!", f"{self.key}0123456.tar", f"{self.rest} password: 1"
+            return POINTS[at : at + 8], POINTS[at : at + 8, :1]
+
+    def make(epochs):
+        stream = Stream(Reader(), 3, example=POINTS[:2])
+        return Trainer(SoloWorld(), nn.Linear(3, 1), NUMBERS, stream, lr=0.05, epochs=epochs)
+
+    assert_resumes_as_unbroken(tmp_path, make)
+    stored = b"".join(path.read_bytes() for path in tmp_path.rglob("*") if path.is_file())
+    assert b"0123456.tar" in stored and b"hunter2" not in stored and b"hunter2".hex().encode() not in stored
+
+
+@pytest.mark.thorough
+def test_a_callback_gets_back_the_evaluations_that_it_has_kept(tmp_path):
+    def step(self, run):
+        self.results.append(run.trainer.evaluate())
+
+    train(tmp_path / "whole", 2, whole := Doing(step, results=[]))
+    broken = resumed(tmp_path / "broken", lambda epochs: Doing(step, results=[]))
+    assert [one.metrics for one in broken.results] == [one.metrics for one in whole.results]

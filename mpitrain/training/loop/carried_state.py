@@ -1,7 +1,7 @@
 """What a program changes beside its model while it trains. A checkpoint has each rank's, and a resume gives it back.
 
     callback NAME/ATTRIBUTE    of a callback without a `state` of its own: an attribute that the steps have changed
-    function NAME/VARIABLE     likewise of a loss, a schedule or a custom step (kept_attributes.py)
+    function NAME/VARIABLE     likewise of a loss, a schedule, a custom step or an optimiser (kept_attributes.py)
     variable NAME.HOOK/NAME    likewise of such a callback's hook
     started PATH/ATTRIBUTE     one of these that only `on_start` has changed
     form PATH/ATTRIBUTE        what the program had made of one, before the training changed it
@@ -113,7 +113,10 @@ class CarriedState:
         entries |= self._kept_entries()
         with BORROWED:
             for path in (path for path in self._watches if path not in self._kept):
-                entries |= {f"{path}/{name}": one for name, one in self._watches[path].changed().items()}
+                changed = self._watches[path].changed()
+                if self._stream is not None and path.startswith("stream"):
+                    changed = {name: self._stream.public(name, one) for name, one in changed.items()}
+                entries |= {f"{path}/{name}": one for name, one in changed.items()}
         entries = {key: one for key, one in entries.items() if not one.is_foreign}
         return stored_by_rank(self._trainer.mesh, PROGRAM, entries, self._starts(), elsewhere)
 
@@ -316,10 +319,13 @@ def _watches_of_variables(
 
 
 def _functions_of(trainer: BaseTrainer) -> dict[str, Any]:
-    """Return the loss, the schedules and the step of a trainer, by name. Some may be numbers or None."""
+    """Return the loss, the schedules, the step and the custom optimisers' steps, by name. Some are numbers or None."""
     loss = trainer.task._loss.function
     functions: dict[str, Any] = {"loss": loss.function if isinstance(loss, FunctionLoss) else loss}
     functions |= {f"lr {name}".strip(): one.given.lr for name, one in trainer._learners.items()}
+    for name, learner in trainer._learners.items():
+        custom = (one for one in optimisers_in(learner.update.optimiser) if not is_ours(type(one)))
+        functions |= {f"optimiser {name}{type(one).__name__}": one.step for one in custom}
     return functions | {"step": getattr(trainer, "_step", None)}
 
 

@@ -4,6 +4,7 @@ Its function keeps its state in variables and objects, which a checkpoint stores
 of an iterator, shows at a resume: the first batch comes again. The batches of the earlier steps are then skipped.
 """
 
+import os
 import pickle
 import zlib
 from collections.abc import Callable, Iterable, Iterator, MutableMapping
@@ -13,9 +14,10 @@ from inspect import getattr_static
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
+from mpitrain.base.messages.secrets import is_secret
 from mpitrain.base.process.ownership import Owner, is_ours, owner_of, package_of
 from mpitrain.engines.agreement import first_rank
-from mpitrain.nn.attributes import Attributes, holds_iterator, not_stored_by
+from mpitrain.nn.attributes import Attributes, Encoded, has_secret, holds_iterator, not_stored_by, public_tree
 
 
 class Variables(MutableMapping[str, Any]):
@@ -59,6 +61,32 @@ class Variables(MutableMapping[str, Any]):
         return sum(1 for _ in self)
 
 
+class Members(MutableMapping[str, Any]):
+    """The attributes of some `names` in a class or a Python module, its `holder`, that are data and no code."""
+
+    def __init__(self, holder: type | ModuleType, names: Iterable[str]):
+        self._holder, self._names = holder, sorted(names)
+
+    def __getitem__(self, name: str) -> Any:
+        value = vars(self._holder)[name]
+        if callable(value) or isinstance(value, ModuleType) or hasattr(type(value), "__get__"):
+            raise KeyError(name)
+        return value
+
+    def __setitem__(self, name: str, value: Any) -> None:
+        if name in self._names:
+            setattr(self._holder, name, value)
+
+    def __delitem__(self, name: str) -> None:
+        raise TypeError(f"{name} cannot be removed")
+
+    def __iter__(self) -> Iterator[str]:
+        return (name for name in self._names if name in self)
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
+
+
 def names_in(code: CodeType) -> set[str]:
     """Return the names of the globals and attributes that some code uses, also in the functions that it defines."""
     return set(code.co_names).union(*(names_in(one) for one in code.co_consts if isinstance(one, CodeType)))
@@ -76,13 +104,21 @@ def watches_of(
     """
     watches, seen, omitted = dict[str, Attributes](), set[int](), {*omitted, *not_stored_by(function)}
     package = package_of(getattr(function, "func", function))
-    waiting = [(start, function, set[str]())]
+    waiting, members = [(start, function, set[str]())], dict[Any, tuple[str, set[str], set[str]]]()
     while waiting:
         path, thing, names = waiting.pop(0)
         if id(thing) in seen:
             continue
         if not callable(thing) or isinstance(thing, type):
-            waiting += [(f"{path}.{name}", one, set()) for name, one in _functions_in(thing, names).items()]
+            holder = thing if isinstance(thing, type | ModuleType) else type(thing)
+            if owner_of(holder) is Owner.USER:
+                functions = _functions_in(holder, names)
+                waiting += [(f"{path}.{name}", one, set()) for name, one in functions.items()]
+                names = names.union(*(names_in(one.__code__) for one in functions.values()))
+                for base in (one for one in getattr(holder, "__mro__", [holder]) if owner_of(one) is Owner.USER):
+                    _, named, others = members.setdefault(base, (f"{path} {base.__name__}", set(), set()))
+                    named |= {name for name in names if not name.startswith("__")}
+                    others |= not_stored_by(thing)
             continue
         seen.add(id(thing))
         spaces: dict[str, MutableMapping[str, Any]] = {}
@@ -105,15 +141,19 @@ def watches_of(
             watches[path + kind] = Attributes(space, omitted | others, package)
             followed = [name for name in space if name == "self" or not watches[path + kind].omits(name)]
             waiting += [(f"{path}.{name}", space[name], names) for name in followed]
+    for holder, (path, named, others) in members.items():
+        if space := Members(holder, named):
+            others |= {name for name, one in space.items() if skips(one)}
+            watches[path] = Attributes(space, omitted | others, package)
     return watches
 
 
-def _functions_in(thing: Any, names: set[str]) -> dict[str, FunctionType]:
-    """Return the program's functions of some `names` in a class, its object or a Python module, and those they name."""
-    holder, found = thing if isinstance(thing, type | ModuleType) else type(thing), dict[str, FunctionType]()
-    waiting = sorted(names) if owner_of(holder) is Owner.USER else []
+def _functions_in(holder: type | ModuleType, names: set[str]) -> dict[str, FunctionType]:
+    """Return the program's functions of some `names` in a class or a Python module, and those they name."""
+    found, waiting = dict[str, FunctionType](), sorted(names)
     for name in waiting:
         one = getattr_static(holder, name, None)
+        one = one.__func__ if isinstance(one, classmethod | staticmethod) else one
         if isinstance(one, FunctionType) and not is_ours(one) and name not in (*found, "__init__"):
             found[name] = one
             waiting += sorted(names_in(one.__code__))
@@ -121,7 +161,7 @@ def _functions_in(thing: Any, names: set[str]) -> dict[str, FunctionType]:
 
 
 class StreamState:
-    """Watches the stream of some `batches`, whose reading it takes over. Its methods are collective.
+    """Watches the stream of some `batches`, whose reading it takes over. Its `resume` is collective.
 
     Attributes:
         watches: What its function can change, by the name of a function.
@@ -135,6 +175,22 @@ class StreamState:
         self._is_checked = False
         self._is_same_mesh = True
         batches.reading = self._checked_read
+        self._secrets = {text for name, text in os.environ.items() if is_secret(name, text)}
+        for name, one in (item for watch in self.watches.values() for item in watch.encoded().items()):
+            public_tree(one.tree, name, hides=self._note_secret)
+
+    def _note_secret(self, name: str, text: str) -> bool:
+        if is_hidden := has_secret(name, text):
+            self._secrets.add(text)
+        return is_hidden
+
+    def public(self, name: str, value: Encoded) -> Encoded:
+        """Return a value without the secrets of the start, and without texts whose name alone makes them secret.
+
+        Any other text is the stream's data or its place, such as the key of a file or the token of a page.
+        """
+        tree = public_tree(value.tree, name, False, lambda key, text: text in self._secrets or is_secret(key, "?"))
+        return value._replace(tree=tree)
 
     def resume(self, step: int, first: int, is_same_mesh: bool, lacks_state: bool) -> bool:
         """Skip the batches before a `step`, if the stream is known to begin anew. Return whether it has.

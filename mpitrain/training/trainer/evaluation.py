@@ -84,6 +84,7 @@ class Evaluation(_LossAndScore):
     own: "OwnScores | None" = None
     _tallies: Tallies | None = None
     _lead_times: np.ndarray | None = None  # the total of a forecast's `LeadTimeMetric`
+    not_stored = ("_tallies",)  # of an evaluation that a callback keeps
 
     def __new__(cls, loss: float, score: float, metrics: Mapping[str, float] | None = None) -> Self:
         evaluation = super().__new__(cls, loss, score)
