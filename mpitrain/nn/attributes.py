@@ -13,6 +13,7 @@ is a large container, such as a corpus or a vocabulary, for as long as a watch f
 import gc
 import json
 import marshal
+import os
 import pickle
 import random
 import sys
@@ -25,7 +26,7 @@ from datetime import date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
 from fractions import Fraction
-from functools import cache, partial
+from functools import cache, lru_cache, partial
 from hashlib import blake2b
 from itertools import chain, count, repeat
 from operator import attrgetter, is_, methodcaller
@@ -37,7 +38,7 @@ import numpy as np
 
 from mpitrain.base.array import namespace, to_host
 from mpitrain.base.files.tensor_files import dtype_named
-from mpitrain.base.messages.secrets import is_secret, without_secrets
+from mpitrain.base.messages.secrets import SHORTEST, is_secret, without_secrets
 from mpitrain.base.process.ownership import Owner, is_ours, owner_of, package_of
 from mpitrain.nn.layer import Layer
 from mpitrain.ops.tape.traced import Traced, constant
@@ -122,28 +123,70 @@ def has_secret(name: str, text: str) -> bool:
     return is_secret(name, text) if len(text) > LONG else without_secrets(text, name) != text
 
 
-def public_tree(tree: Any, name: str, in_lists: bool = True, hides: Callable[[str, str], bool] = has_secret) -> Any:
+def _is_password(name: str, text: str) -> bool:
+    """Return whether a name alone makes a text a secret, as "password" does and "key" does not."""
+    return bool(text) and _names_secrets(name)
+
+
+@lru_cache(maxsize=1024)
+def _names_secrets(name: str) -> bool:
+    return is_secret(name, "?")
+
+
+Hides = Callable[[str, str], bool]
+"""Is given the name of a text and that text, and returns whether to leave it to the program."""
+
+
+def public_tree(tree: Any, name: str, hides: Hides = has_secret, in_lists: Hides = _is_password) -> Any:
     """Return the tree of a value of this `name`, in which each text that it `hides` is left to the program.
 
-    Unless `in_lists`, the texts in a list stay: a model may have learnt ids that look like passwords.
+    Texts `in_lists` have their own rule: a program may have collected ids or prose that look like passwords.
     """
-    if isinstance(tree, str) and hides(name, tree):
-        return {"kind": "foreign", "class": "str", "module": "builtins"}
     if not isinstance(tree, dict):
-        return tree
+        return _foreign("str") if isinstance(tree, str) and hides(name, tree) else tree
     if tree["kind"] == "text" and tree["class"] == "bytes":
         with suppress(UnicodeDecodeError):
-            if hides(name, bytes.fromhex(tree["text"]).decode()):
-                return {"kind": "foreign", "class": "bytes", "module": "builtins"}
+            return _foreign("bytes") if hides(name, bytes.fromhex(tree["text"]).decode()) else tree
     parts: dict[str, Any] = {}
-    public = partial(public_tree, in_lists=in_lists, hides=hides)
+    public = partial(public_tree, hides=hides, in_lists=in_lists)
     if "attributes" in tree:
         parts["attributes"] = {key: public(one, key) for key, one in tree["attributes"].items()}
     if tree["kind"] == "dict":
         parts["items"] = [[key, public(one, key if type(key) is str else "")] for key, one in tree["items"]]
     elif "items" in tree:
-        parts["items"] = [public(one, name) if in_lists or type(one) is dict else one for one in tree["items"]]
+        parts["items"] = [
+            public(one, name) if type(one) is dict else public_tree(one, name, in_lists) for one in tree["items"]
+        ]
     return tree | parts
+
+
+def _foreign(kind: str) -> dict[str, str]:
+    return {"kind": "foreign", "class": kind, "module": "builtins"}
+
+
+class Secrets:
+    """The secrets of the environment and of a program's start. Each start has them again, so none need be stored."""
+
+    def __init__(self) -> None:
+        self._texts = set(_secrets_among(tuple(os.environ.items())))
+
+    def noted(self, tree: Any, name: str) -> Any:
+        """Note the secrets in the tree of a value that the program has made, and return the tree without them."""
+        return public_tree(tree, name, self._note, self._note)
+
+    def _note(self, name: str, text: str) -> bool:
+        if is_hidden := has_secret(name, text):
+            self._texts.add(text)
+        return is_hidden
+
+    def hides(self, name: str, text: str) -> bool:
+        """Return whether a text is one of these secrets, or is one by its name alone."""
+        return text in self._texts or _is_password(name, text)
+
+
+@lru_cache(maxsize=1)
+def _secrets_among(variables: tuple[tuple[str, str], ...]) -> list[str]:
+    return [text for name, text in variables if len(text) >= SHORTEST and is_secret(name, text)]
 
 
 def digest_of(value: Any) -> str:

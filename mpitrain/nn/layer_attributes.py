@@ -87,7 +87,7 @@ def as_weights(path: str, attributes: Mapping[str, Stored], taken: Collection[st
             while joined(path, keys[key]) in taken or joined(path, keys[key]) in found:
                 keys[key] += "'"
             found[joined(path, keys[key])] = array
-        tree = public_tree(value.tree, name, in_lists=False)
+        tree = public_tree(value.tree, name)
         index[name] = {"tree": tree, "arrays": keys, "constant": is_constant, "own_values": own_values}
     return found | {joined(path, INDEX): np.frombuffer(json.dumps(index).encode(), np.uint8)} if index else {}
 

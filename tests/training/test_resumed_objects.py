@@ -610,3 +610,32 @@ def test_a_callback_gets_back_the_evaluations_that_it_has_kept(tmp_path):
     train(tmp_path / "whole", 2, whole := Doing(step, results=[]))
     broken = resumed(tmp_path / "broken", lambda epochs: Doing(step, results=[]))
     assert [one.metrics for one in broken.results] == [one.metrics for one in whole.results]
+
+
+@pytest.mark.thorough
+def test_a_callback_gets_back_texts_that_it_has_collected_and_stores_no_secret_beside_them(tmp_path):
+    def step(self, run):
+        self.tokens.append(f"something{run.step}")
+        self.command.append(f"say password: {run.step}")
+
+    for epochs in (1, 2, 3):
+        train(tmp_path, epochs, callback := Doing(step, tokens=[], command=["--api-key=hunter2hunter2"]))
+    assert callback.tokens == [f"something{at}" for at in range(1, 10)]
+    assert callback.command == ["--api-key=hunter2hunter2", *(f"say password: {at}" for at in range(1, 10))]
+    assert not any(b"hunter2" in path.read_bytes() for path in tmp_path.rglob("*") if path.is_file())
+
+
+@pytest.mark.thorough
+def test_a_callback_gets_back_a_list_in_a_class_that_the_schedule_names_too(tmp_path):
+    def start(epochs):
+        class Shared:
+            rate, steps = 0.05, []
+
+        class Noting(Callback):
+            def after_step(self, run, step):
+                Shared.steps.append(run.step)
+
+        train(tmp_path, epochs, Noting(), lr=lambda step, steps: Shared.rate)
+        return Shared.steps
+
+    assert [start(1), start(2)] == [[1, 2, 3], [1, 2, 3, 4, 5, 6]]

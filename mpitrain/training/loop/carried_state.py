@@ -24,6 +24,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import product
+from types import ModuleType
 from typing import Any
 
 import numpy as np
@@ -310,7 +311,8 @@ def _watches_of_variables(
     watches, taken = dict[str, Attributes](), set(map(id, reachable(samples, through_all=True) if callbacks else ()))
 
     def skips(value: Any) -> bool:
-        return isinstance(value, Callback) or (id(value) in taken and not is_plain(value))
+        is_shared = is_plain(value) or isinstance(value, type | ModuleType)  # others may name other attributes of it
+        return isinstance(value, Callback) or (id(value) in taken and not is_shared)
 
     for (name, one), hook in product(callbacks.items(), ("after_step", "after_evaluation")):
         taken |= {id(watch.space[key]) for watch in (*others.values(), *watches.values()) for key in watch.names()}

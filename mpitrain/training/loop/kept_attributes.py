@@ -24,6 +24,7 @@ from mpitrain.nn.attributes import (
     Digest,
     Encoded,
     Encoder,
+    Secrets,
     attributes_of,
     foreign_checksum,
     holds_iterator,
@@ -70,6 +71,7 @@ class KeptAttributes:
 
     def __init__(self, watch: Attributes, trained: Collection[int], is_compared: Callable[[Any], bool]):
         self.watch, self.opens, self._trained, self._is_compared = watch, False, trained, is_compared
+        self._secrets = Secrets()
         self.forms = self._forms(watch.encoded())
         self.unopened: list[str] = []
         self._known = {id(one): one for one in watch.foreign}
@@ -85,7 +87,7 @@ class KeptAttributes:
         space = self.watch.space
         long = (name for name, one in values.items() if one.is_foreign and isinstance(space[name], list))
         lengths = {name: {"kind": "list", "shape": [len(space[name])]} for name in long}
-        return {name: public_tree(one.tree, name) for name, one in values.items()} | lengths
+        return {name: self._secrets.noted(one.tree, name) for name, one in values.items()} | lengths
 
     def before_start(self) -> None:
         """Note the objects that `on_start` will find."""
@@ -206,9 +208,9 @@ class KeptAttributes:
         watch, by_steps, by_start = self.watch, {}, {}
         for name, one in watch.encoded([name for name in watch.names() if not self._is_time(name)]).items():
             if (digest := one.digest()) != self._started.get(name) or name in watch.known_to_change:
-                by_steps[name] = one._replace(tree=public_tree(one.tree, name))
+                by_steps[name] = one._replace(tree=public_tree(one.tree, name, in_lists=self._secrets.hides))
             elif digest != watch.first.get(name):
-                by_start[name] = one._replace(tree=public_tree(one.tree, name))
+                by_start[name] = one._replace(tree=self._secrets.noted(one.tree, name))
         return by_steps, by_start
 
     def is_untouched(self, name: str) -> bool:

@@ -4,7 +4,6 @@ Its function keeps its state in variables and objects, which a checkpoint stores
 of an iterator, shows at a resume: the first batch comes again. The batches of the earlier steps are then skipped.
 """
 
-import os
 import pickle
 import zlib
 from collections.abc import Callable, Iterable, Iterator, MutableMapping
@@ -14,10 +13,9 @@ from inspect import getattr_static
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
-from mpitrain.base.messages.secrets import is_secret
 from mpitrain.base.process.ownership import Owner, is_ours, owner_of, package_of
 from mpitrain.engines.agreement import first_rank
-from mpitrain.nn.attributes import Attributes, Encoded, has_secret, holds_iterator, not_stored_by, public_tree
+from mpitrain.nn.attributes import Attributes, Encoded, Secrets, holds_iterator, not_stored_by, public_tree
 
 
 class Variables(MutableMapping[str, Any]):
@@ -175,22 +173,16 @@ class StreamState:
         self._is_checked = False
         self._is_same_mesh = True
         batches.reading = self._checked_read
-        self._secrets = {text for name, text in os.environ.items() if is_secret(name, text)}
+        self._secrets = Secrets()
         for name, one in (item for watch in self.watches.values() for item in watch.encoded().items()):
-            public_tree(one.tree, name, hides=self._note_secret)
-
-    def _note_secret(self, name: str, text: str) -> bool:
-        if is_hidden := has_secret(name, text):
-            self._secrets.add(text)
-        return is_hidden
+            self._secrets.noted(one.tree, name)
 
     def public(self, name: str, value: Encoded) -> Encoded:
         """Return a value without the secrets of the start, and without texts whose name alone makes them secret.
 
         Any other text is the stream's data or its place, such as the key of a file or the token of a page.
         """
-        tree = public_tree(value.tree, name, False, lambda key, text: text in self._secrets or is_secret(key, "?"))
-        return value._replace(tree=tree)
+        return value._replace(tree=public_tree(value.tree, name, self._secrets.hides, self._secrets.hides))
 
     def resume(self, step: int, first: int, is_same_mesh: bool, lacks_state: bool) -> bool:
         """Skip the batches before a `step`, if the stream is known to begin anew. Return whether it has.

@@ -317,7 +317,7 @@ class LayerAttributes:
                 has_changed = one.digest() != self._watches[path].first.get(name) if key not in common else False
                 if key in differing or one.generators or has_changed or (key in common and common[key].own_values):
                     value = self._whole(key) if key in common else one
-                    own[key] = value._replace(tree=public_tree(value.tree, name, in_lists=False))
+                    own[key] = value._replace(tree=public_tree(value.tree, name))
             state = stored_by_rank(self._mesh, LAYERS, own, self._starts())
         return state | {f"{LAYERS}/{name}": one for name, one in weights.items() if self._mesh.world.rank == 0}
 
