@@ -11,6 +11,7 @@ import pytest
 from deadlines import LIMIT, read_until, wait_until
 from patient_launcher import patient_launcher
 
+from mpitrain import __version__
 from mpitrain.launch.launcher import survey
 
 pytestmark = pytest.mark.jobs
@@ -137,7 +138,7 @@ def test_a_rank_alone_may_not_pretend_to_be_the_world(mpitrain, tmp_path):
 
 def test_commands_without_mpi_speak_once_under_a_launcher(mpitrain):
     code, out, _ = mpitrain("--version", ranks=3)
-    assert (code, out.split()) == (0, ["0.7.0"])
+    assert (code, out.split()) == (0, [__version__])
 
 
 def test_a_run_that_goes_on_cannot_be_resumed(launch, mpitrain, tmp_path):
