@@ -8,7 +8,7 @@ Only plain values are stored, so no data are read or copied.
 """
 
 from collections import deque
-from collections.abc import Iterator, Mapping, MutableMapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from itertools import islice
 from numbers import Number
@@ -173,8 +173,8 @@ def _space_of(thing: Any) -> Mapping[str, Any] | None:
         return Variables(thing) if isinstance(thing, FunctionType) else vars(thing)
     if isinstance(thing, dict):
         return thing if len(thing) < LARGE and all(type(key) is str and "/" not in key for key in thing) else None
-    space: MutableMapping[str, Any] | None = getattr(thing, "__dict__", None) if is_followed(type(thing), "") else None
-    return space
+    kind: type = type(thing)
+    return getattr(thing, "__dict__", None) if is_followed(kind, "") else None
 
 
 def _further_parts(thing: Any) -> dict[str, Any]:
