@@ -556,6 +556,17 @@ def test_eval_accepts_a_further_simulation_unless_it_moves_the_held_out_ones(her
     assert "it may have trained on samples that are now held out" in here("eval", "run")[2]
 
 
+@pytest.mark.parametrize("packing", [{}, {"zlib": True}], ids=["plain", "packed"])
+def test_a_file_that_is_written_again_is_read_anew_while_earlier_samples_live(tmp_path, packing):
+    loaded = []
+    for value, steps in (1, 12), (100, 12), (7, 10):
+        level(value).isel(time=slice(steps)).to_netcdf(tmp_path / "a.nc", encoding={"u": packing})
+        loaded.append(everything(tmp_path, **LEAD))
+        inputs = np.asarray(loaded[-1].test_inputs[:])
+        assert len(inputs) == steps - 1 and (inputs.round() == value).all()
+        assert loaded[-1].schema.mean == pytest.approx([value], abs=0.1)
+
+
 @pytest.mark.parametrize("options", [{"target": "u,v", "lead": 1}, {**LEAD, "inputs": "u,v"}, MAPS], ids=str)
 @pytest.mark.parametrize(
     "names", [("run{at}", "run{at}_v"), ("u_{at}", "v_{at:02}"), ("u/{at}/u_{side}", "v_{side}_{at}")], ids=str

@@ -30,6 +30,7 @@ from mpitrain.errors import UsageError
 MOST_NAMES = 8  # under which a group is listed; links to groups of links would multiply without end
 MOST_DEPTH = 16  # of virtual data sets that consist of others
 ONLY_A_DIMENSION = b"This is a netCDF dimension but not a netCDF variable"
+_VERSIONS: dict[tuple[int, int], tuple[int, int]] = {}  # by device and inode: time and size when last opened
 
 
 class Store(NamedTuple):
@@ -150,6 +151,24 @@ def _hdf5_described(array: Any) -> Described:
 
 
 def _open_file(h5py: Any, path: Path) -> Any:
+    """Open a file as it is now.
+
+    All handles of a file in a process share what HDF5 has read of it. So if another library or process has written to
+    it since, the earlier handles are closed.
+    """
+    status = path.stat()
+    inode, version = (status.st_dev, status.st_ino), (status.st_mtime_ns, status.st_size)
+    file = _open_handle(h5py, path)
+    if _VERSIONS.get(inode, version) != version and file.mode == "r":
+        for handle in h5py.h5f.get_obj_ids(file.id):
+            if handle.valid:
+                h5py.File(h5py.h5i.get_file_id(handle)).close()
+        file = _open_handle(h5py, path)
+    _VERSIONS[inode] = version
+    return file
+
+
+def _open_handle(h5py: Any, path: Path) -> Any:
     """Open a file without a lock, which Lustre may not have; with one if this process has it open so already."""
     try:
         return h5py.File(path, "r", locking=False, rdcc_nbytes=0)
