@@ -92,7 +92,8 @@ def filled(x: Array, mask: Array, fill: float = 0.0) -> Array:
         y = copied(x)
         y[np.logical_not(mask).reshape(x.shape[:2])] = fill
         return y
-    return xp.where(xp.asarray(mask).reshape(*x.shape[:2], *(1,) * (x.ndim - 2)), x, x.dtype.type(fill))
+    y = xp.where(xp.asarray(mask).reshape(*x.shape[:2], *(1,) * (x.ndim - 2)), x, x.dtype.type(fill))
+    return y.astype(x.dtype, copy=False)  # CuPy's `where` widens bfloat16
 
 
 def first_positions(counts: np.ndarray, length: int) -> np.ndarray:
@@ -186,7 +187,7 @@ def tamed(model: Layer, x: Any, mask: Array) -> Any:
             if any(getattr(layer, "_marks", ()) for layer in _all_in(model)):  # it may read the padding
                 return one
             is_real = xp.asarray(mask, bool).reshape(*mask.shape, *(1,) * (one.ndim - 2))
-            return xp.where(is_real | (abs(one) < limit), one, one.dtype.type(0))
+            return xp.where(is_real | (abs(one) < limit), one, one.dtype.type(0)).astype(one.dtype, copy=False)
 
     return x if BEHIND.get() is not None else mapped(tame, x) if isinstance(x, tuple) else tame(x)
 

@@ -18,4 +18,4 @@ def test_a_reader_can_follow_the_page(tmp_path, tmp_path_factory, page):
     python = sys.executable, "-m", "mock_cuda"
     path = put_on_path(tmp_path_factory.mktemp("bin"), mpitrain=f'exec {" ".join(python)} -m mpitrain "$@"')
     steps = [step._replace(text=step.text.replace("--model gpt", TINY)) for step in steps_for(page, "cuda")]
-    assert "cuda" in follow(steps, tmp_path, python, PATH=path, PYTHONPATH=str(ROOT / "tests/support"))
+    assert "GPU 0 (Mock), bf16" in follow(steps, tmp_path, python, PATH=path, PYTHONPATH=str(ROOT / "tests/support"))

@@ -152,7 +152,7 @@ def test_the_report_of_the_doctor_compares_the_gpus_with_the_cpu(python, tmp_pat
 @pytest.mark.parametrize(
     ("gpu", "options", "line"),
     [
-        ("fast", "", "the GPU waited for the host before 100% of the kernels; try --graphs"),
+        ("fast", "", "the GPU waited for the host before 100% of the kernels; try graphs=True"),
         ("slow", "", ""),
         ("profiled", "", ""),
         ("fast", "--graphs", ""),

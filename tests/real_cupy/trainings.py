@@ -9,7 +9,7 @@ import os
 import shlex
 import sys
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 
 import mock_cuda
@@ -21,11 +21,13 @@ from mpitrain.cli.options import train_options
 from mpitrain.engines.devices.streams import DeviceQueue
 from mpitrain.models.recipe import SIZES, Size
 from mpitrain.ops import launch
+from mpitrain.parallel import update
 from mpitrain.training.command.config_file import configuration, options_of
 from mpitrain.training.command.train import run_training
 
 COMMON = "--device cuda --progress none --global-batch 8 --warmup-steps 0"
 WORLD = mpitrain.init()
+update.LossScale = partial(update.LossScale, 2.0**10)  # at the usual scale, fp16 may skip all of these few steps
 SIZES["nano"] = Size(layers=2, width=32, heads=2, sequence=24)  # more positions than one mma has
 SIZES["small"] = SIZES["nano"]._replace(layers=4, sequence=8)  # for pipelines
 
