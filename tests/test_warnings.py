@@ -14,11 +14,7 @@ PACKAGE = Path(mpitrain.__file__).parent
 
 KINDS = {"speed", "memory", "advice", "report", "open"}
 
-STILL_OPEN = (
-    "training/command/train.py",
-    "training/loop/carried_state.py",
-    "nn/layers/recurrent.py",
-)
+STILL_OPEN = ("nn/layers/recurrent.py",)
 
 
 def warning_functions(node, function=""):

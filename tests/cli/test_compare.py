@@ -126,7 +126,8 @@ def test_a_custom_strategy_and_a_compressor_are_counted_from_what_they_send(here
     rare, compressed = summaries(tmp_path)
     nbytes = 4 * rare["parameters"]
     assert (rare["bytes_a_step"], rare["most_bytes_a_step"]) == pytest.approx((4 / 3 * nbytes, 2 * nbytes))
-    assert compressed["bytes_a_step"] == 2 * 8 * round(0.1 * rare["parameters"])
+    hashes = 4 / 3 * 16  # by which the replicas compare their starts, once
+    assert compressed["bytes_a_step"] == pytest.approx(2 * 8 * round(0.1 * rare["parameters"]) + hashes)
     assert "unknown" not in out and not compressed["algorithm"]
 
 
