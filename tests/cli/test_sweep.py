@@ -112,7 +112,7 @@ def test_a_seed_draws_the_same_trials_in_every_version():
     ("arguments", "line"),
     [
         ("lr", "--vary lr: expected an option and its values, such as lr=0.01,0.1"),
-        ("epoch=1", "--vary epoch=1: expected an option of train before the =; did you mean epochs?"),
+        ("epohcs=1", "--vary epohcs=1: expected an option of train before the =; did you mean epochs?"),
         ("seed=1,2.5", '--vary seed=1,2.5: Invalid value for --seed: expected a whole number, found "2.5"'),
         ("lr=0.1,", "--vary lr=0.1,: expected a value before and after each comma"),
         ("lr=0.1,0.10", "--vary lr=0.1,0.10: expected each value only once"),
