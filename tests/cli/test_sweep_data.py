@@ -1,6 +1,7 @@
 """All trials of a sweep, and of `compare`, read the same data."""
 
 import os
+import shutil
 from pathlib import Path
 
 import pytest
@@ -30,6 +31,19 @@ def test_a_sweep_continues_only_on_the_same_content(here):
     write()
     os.utime("table.csv", (1, 1))
     assert (here(*SWEEP, 2)[0], finished()) == (0, 2)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("data", ["table.csv", "."])
+def test_a_sweep_continues_after_its_project_has_moved(here, monkeypatch, tmp_path, data):
+    options = [word if word != "table.csv" else data for word in SWEEP]
+    os.mkdir("first")
+    monkeypatch.chdir("first")
+    write()
+    assert here(*options, 1)[0] == 0
+    monkeypatch.chdir(shutil.move(tmp_path / "first", tmp_path / "second"))
+    code, _, error = here(*options, 2)
+    assert (code, finished()) == (0, 2), error
 
 
 @pytest.mark.thorough

@@ -30,6 +30,7 @@ FILE_OF_A_RUN = re.compile(
 """The paths that a run keeps in its folder, now or later; see training/store/run_folder.py."""
 
 METRICS_BEGIN = b'{"kind": "'
+FILES_OF_A_SWEEP = "sweep.json", "sources.json", ".lock"
 SWEEP_BEGIN = re.compile(rb'{\s*"format": \d+,\s*"options"')
 
 
@@ -95,7 +96,7 @@ def _owner_of(path: Path) -> str:
     # Links may lead into a run, or out of it: to checkpoints on another disk, say.
     spellings = os.path.abspath(path), os.path.join(os.path.realpath(path.parent), path.name), os.path.realpath(path)
     for file in map(Path, spellings):
-        if file.name in ("sweep.json", ".lock") and SWEEP_BEGIN.match(first_bytes(file.with_name("sweep.json"))):
+        if file.name in FILES_OF_A_SWEEP and SWEEP_BEGIN.match(first_bytes(file.with_name("sweep.json"))):
             return f"the sweep {file.parent}"
         for folder in file.parents:
             if FILE_OF_A_RUN.fullmatch(str(file.relative_to(folder))) and is_run(folder):

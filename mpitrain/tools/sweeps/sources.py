@@ -51,7 +51,7 @@ class Sources:
         for source in {str(source): source for config in configs for source in sources_of(config)}.values():
             if str(source) not in self.states:
                 files = self._files(source)
-                self.states[str(source)] = SourceState(_stamp(files), _content(files))
+                self.states[str(source)] = SourceState(_stamp(files), _content(source, files))
 
     def changed(self, configs: Iterable[Config]) -> Path | None:
         """Return a source of these trials whose content is not the noted one; None if there is none."""
@@ -60,7 +60,7 @@ class Sources:
                 continue
             files = self._files(source)
             if (stamp := _stamp(files)) != known.stamp:
-                if not known.content or _content(files) != known.content:
+                if not known.content or _content(source, files) != known.content:
                     return source
                 self.states[str(source)] = known._replace(stamp=stamp)
         return None
@@ -82,12 +82,12 @@ def _stamp(files: Mapping[str, os.stat_result]) -> str:
     return hashlib.sha256(ascii(states).encode()).hexdigest()[:16]
 
 
-def _content(files: Mapping[str, os.stat_result]) -> str:
-    """Return a checksum of the names and bytes of some files; "" if they are too large."""
+def _content(source: Path, files: Mapping[str, os.stat_result]) -> str:
+    """Return a checksum of the bytes of a source's files, and of their names within it; "" if they are too large."""
     if sum(state.st_size for state in files.values()) > MOST_READ:
         return ""
     digest = hashlib.sha256()
     for path in filter(os.path.isfile, files):  # to read a pipe would empty it
         with suppress(OSError), open(path, "rb") as file:
-            digest.update(os.fsencode(path) + hashlib.file_digest(file, "sha256").digest())
+            digest.update(os.fsencode(os.path.relpath(path, source)) + hashlib.file_digest(file, "sha256").digest())
     return digest.hexdigest()[:16]
