@@ -43,13 +43,15 @@ def mutant(schedule, programs):
     return replace(schedule.algorithm, steps=steps).schedule(schedule.size, **schedule.parameters)
 
 
-def is_caught(schedule):
+def is_caught(schedule, original):
     try:
         proof = prove(schedule)
         card.check(schedule, proof)
     except ScheduleError:
         return True
-    return not proof.alike and schedule.algorithm.collective != "gossip"
+    if schedule.algorithm.collective == "gossip":  # whose card may have only bounds
+        return not proof.exact and prove(original).exact
+    return not proof.alike
 
 
 def add(own, incoming, side, weight):
@@ -133,7 +135,7 @@ def test_caught(kind):
         for size in SIZES:
             for schedule in algorithm.schedules(size)[: size : max(1, size // 2)]:
                 for wrong in mutants(kind, schedule):
-                    caught = is_caught(wrong)
+                    caught = is_caught(wrong, schedule)
                     verdicts["caught" if caught else "harmless"] += 1
                     assert caught or is_harmless(wrong, schedule), f"{kind} in {schedule}: {wrong.programs}"
     assert verdicts["caught"] > 0
@@ -146,5 +148,5 @@ def test_the_original_is_neither_caught_nor_harmful():
         for size in SIZES:
             schedule = algorithm.schedule(size)
             same = mutant(schedule, schedule.programs)
-            assert not is_caught(same)
+            assert not is_caught(same, schedule)
             assert is_harmless(same, schedule)

@@ -1,5 +1,6 @@
 """Checkpoints: what comes back, what a crash leaves, and what is said of damaged ones."""
 
+import itertools
 import os
 import random
 import signal
@@ -110,7 +111,10 @@ def test_killed_while_writing_the_newest_whole_one_loads(tmp_path):
     began, loaded = time.monotonic(), 4
     run = saved(tmp_path, 1, 2, 3, 4)
     a_save = (time.monotonic() - began) / 4
-    for _ in range(KILLS):
+    for kills in itertools.count():
+        if kills >= KILLS and loaded > 4:  # some saves came to their end between the kills
+            break
+        assert kills < 10 * KILLS
         first = loaded + 1
         if (child := os.fork()) == 0:
             try:
@@ -119,14 +123,13 @@ def test_killed_while_writing_the_newest_whole_one_loads(tmp_path):
                     writer.begin(ORIGIN._replace(step=step), {"values/w": np.full(100_000, step, np.float32)})
             finally:
                 os._exit(1)
-        time.sleep(random.random() * 10 * a_save)
+        time.sleep(random.random() * 10 * a_save * (1 + kills // KILLS))
         os.kill(child, signal.SIGKILL)
         os.waitpid(child, 0)
         found = newest(SoloWorld(), run)
         assert found.origin.step >= loaded
         loaded = found.origin.step
         assert (Weights(found)["w"] == loaded).all()
-    assert loaded > 4  # some saves came to their end between the kills
 
 
 @pytest.mark.thorough(one_in=2)

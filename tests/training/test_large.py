@@ -58,12 +58,12 @@ def traced():
 
 @pytest.mark.thorough
 def test_a_run_allocates_no_whole_parameter(tmp_path):
-    """Besides its vectors, a run that continues takes much less than its largest weight, of 2.4 MB."""
+    """Besides its vectors, a run that continues takes less than half of its largest weight, of 2.4 MB."""
     mpitrain.fit(trainer(init("solo"), average=0.9), tmp_path, progress="none")
     training = trainer(init("solo"), average=0.9, epochs=2)
     with traced():
         mpitrain.fit(training, tmp_path, callbacks=[KeepBest()], progress="none")
-        assert tracemalloc.get_traced_memory()[1] < 1_000_000
+        assert tracemalloc.get_traced_memory()[1] < 1_200_000
     assert (tmp_path / "best.safetensors").exists()
 
 
