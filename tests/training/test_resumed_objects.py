@@ -603,6 +603,37 @@ def test_a_stream_stores_its_place_and_its_text_but_no_secret(tmp_path):
 
 
 @pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("name", "form", "is_stored"),
+    [
+        ("access_token", "hunter2-{}", False),
+        ("token", "hunter2-{}", False),
+        ("header", "Bearer hunter2-{}", False),
+        ("url", "https://example.org/a?sig=hunter2-{}", False),
+        ("next_page_token", "hunter2-{}", True),
+    ],
+)
+def test_a_stream_goes_on_without_the_token_that_it_has_fetched(tmp_path, name, form, is_stored):
+    """The token tells the place, too, while other state is stored."""
+
+    class Reader:
+        def __init__(self):
+            self.login, self.calls = {name: "-0"}, 0
+
+        def __call__(self, step):
+            at = int(self.login[name].rpartition("-")[2])
+            self.login[name], self.calls = form.format(at + 1), self.calls + 1
+            return POINTS[at : at + 8] + self.calls, POINTS[at : at + 8, :1]
+
+    def make(epochs):
+        stream = Stream(Reader(), 3, example=POINTS[:2])
+        return Trainer(SoloWorld(), nn.Linear(3, 1), NUMBERS, stream, lr=0.01, epochs=epochs)
+
+    assert_resumes_as_unbroken(tmp_path, make)
+    assert any(b"hunter2" in path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()) == is_stored
+
+
+@pytest.mark.thorough
 def test_a_callback_gets_back_the_evaluations_that_it_has_kept(tmp_path):
     def step(self, run):
         self.results.append(run.trainer.evaluate())

@@ -59,7 +59,7 @@ from mpitrain.training.store.rank_states import RankState, read_by_rank, stored_
 from mpitrain.training.store.saved_state import SavedState
 from mpitrain.training.trainer.base import BaseTrainer
 
-FIRST_BATCH = "first batch/checksum"
+FIRST_BATCH, WITHHELD = "first batch/checksum", "first batch/withheld"
 
 MUTABLE = (list, dict, set, deque, np.ndarray)
 
@@ -118,6 +118,8 @@ class CarriedState:
                 if self._stream is not None and path.startswith("stream"):
                     changed = {name: self._stream.public(name, one) for name, one in changed.items()}
                 entries |= {f"{path}/{name}": one for name, one in changed.items()}
+        if self._stream is not None and self._stream.has_withheld:
+            entries[WITHHELD] = Encoded(True, {}, {})
         entries = {key: one for key, one in entries.items() if not one.is_foreign}
         return stored_by_rank(self._trainer.mesh, PROGRAM, entries, self._starts(), elsewhere)
 
@@ -239,7 +241,9 @@ class CarriedState:
         own = {key: one for key, one in saved.entries.items() if key.startswith(("stream", "generators"))}
         lacks_state = not saved.is_same_mesh and any(key in saved.differing for key in own)
         has_generators = any(one.generators for one in own.values())  # whose new seeds make new batches
-        return self._stream.resume(trainer.done, first, saved.is_same_mesh, lacks_state and not has_generators)
+        return self._stream.resume(
+            trainer.done, first, saved.is_same_mesh, lacks_state and not has_generators, WITHHELD in saved.entries
+        )
 
     def check_size(self) -> None:
         """Raise `UsageError` if the samples have become more or fewer since the trainer has got them."""

@@ -5,6 +5,7 @@ of an iterator, shows at a resume: the first batch comes again. The batches of t
 """
 
 import pickle
+import re
 import zlib
 from collections.abc import Callable, Iterable, Iterator, MutableMapping
 from contextlib import suppress
@@ -15,7 +16,7 @@ from typing import Any
 
 from mpitrain.base.process.ownership import Owner, is_ours, owner_of, package_of
 from mpitrain.engines.agreement import first_rank
-from mpitrain.nn.attributes import Attributes, Encoded, Secrets, holds_iterator, not_stored_by, public_tree
+from mpitrain.nn.attributes import Attributes, Encoded, Secrets, has_secret, holds_iterator, not_stored_by, public_tree
 
 
 class Variables(MutableMapping[str, Any]):
@@ -164,11 +165,13 @@ class StreamState:
     Attributes:
         watches: What its function can change, by the name of a function.
         first: The checksum of this rank's first batch of the run; None if that is not known.
+        has_withheld: `public` has left out a token that the stream got during the run.
     """
 
     def __init__(self, batches: Any):
         self.watches = watches_of(batches.samples.next_batch)
         self.first: int | None = None
+        self.has_withheld = False
         self._world, self._read = batches.mesh.world, batches._next
         self._is_checked = False
         self._is_same_mesh = True
@@ -178,20 +181,27 @@ class StreamState:
             self._secrets.noted(one.tree, name)
 
     def public(self, name: str, value: Encoded) -> Encoded:
-        """Return a value without the secrets of the start, and without texts whose name alone makes them secret.
+        """Return a value without the secrets of the start, and without the passwords and tokens that came later.
 
         Any other text is the stream's data or its place, such as the key of a file or the token of a page.
         """
-        return value._replace(tree=public_tree(value.tree, name, self._secrets.hides, self._secrets.hides))
+        return value._replace(tree=public_tree(value.tree, name, self._hides, self._secrets.hides))
 
-    def resume(self, step: int, first: int, is_same_mesh: bool, lacks_state: bool) -> bool:
+    def _hides(self, name: str, text: str) -> bool:
+        if self._secrets.hides(name, text):
+            return True
+        self.has_withheld |= (is_hidden := _is_credential(name, text))
+        return is_hidden
+
+    def resume(self, step: int, first: int, is_same_mesh: bool, lacks_state: bool, has_withheld: bool) -> bool:
         """Skip the batches before a `step`, if the stream is known to begin anew. Return whether it has.
 
         `first` is the stored checksum. The stream `lacks_state` if the checkpoint has none that fits these ranks.
+        What it `has_withheld` may be its place, too, and so counts like an iterator.
         """
         self.first, self._is_same_mesh, done = first, is_same_mesh, 0
         if not self._on_any(lacks_state):
-            if not self._on_any(any(holds_iterator(one.foreign) for one in self.watches.values())):
+            if not self._on_any(has_withheld or any(holds_iterator(one.foreign) for one in self.watches.values())):
                 return False
             self._is_checked, done = True, 1
             if not self._is_first(self._read(0)):
@@ -223,6 +233,14 @@ class StreamState:
                 for earlier in range(2, step + 1):
                     batch = read(earlier)
         return batch
+
+
+def _is_credential(name: str, text: str) -> bool:
+    """Return whether a text is a token that is not named as a place, or a URL with a login or a signature."""
+    if re.fullmatch(r"\w+://\S+", text):
+        return has_secret("", text)
+    is_token = re.search("token|sig", name.lower()) and not re.search("page|next|continu|resum|sync", name.lower())
+    return bool((is_token and has_secret(name, text)) or re.fullmatch(r"Bearer \S+", text))
 
 
 def _checksum(batch: Any) -> int:
