@@ -72,14 +72,18 @@ def with_command(arguments: list[str], launched: int | None) -> list[str]:
             say(f"{' '.join(first)} belongs behind {command}")
         return [*words, *first]
     is_run = command == "run"
-    others, ranks = (words, []) if command == "generate" else _split_ranks(words[is_run:])  # there, -n may be tokens
+    if command == "generate":  # there, -n may be tokens
+        others, ranks = words, list[str]()
+    else:
+        others, ranks = _split_ranks(words[1:] if is_run else words)
     if not (ranks := ranks or first):
         return words
     if launched != 1:
+        given = " ".join(["run", *ranks] if is_run else ranks)
         if ranks[1] != str(launched):
             found = f"a launcher has already started {launched or 'the'} ranks"
-            raise UsageError(f"{'run ' * is_run}{' '.join(ranks)}: {found}; omit it, or omit the launcher")
-        say(f"{'run ' * is_run}{' '.join(ranks)} is not needed: the launcher has started these ranks")
+            raise UsageError(f"{given}: {found}; omit it, or omit the launcher")
+        say(f"{given} is not needed: the launcher has started these ranks")
         return _with_first_word(others)
     if is_run and ranks[0] in OF_RUN and not first:
         return words
@@ -105,7 +109,9 @@ def _split_ranks(words: list[str]) -> tuple[list[str], list[str]]:
         return words, []
     start = words if words[:1] == ["exec"] else ["run", *words]
     count = len([*takewhile("--".__ne__, with_delimiter(start))]) - (len(start) - len(words))
-    ours, others, ranks = words[:count], list[str](), list[str]()
+    ours = words[:count]
+    others: list[str] = []
+    ranks: list[str] = []
     while ours:
         found, ours = _split_leading_ranks(ours)
         if found:
@@ -160,12 +166,13 @@ def corrected(error: "CycloptsError", arguments: list[str]) -> list[str] | None:
     places = [at for at, one in enumerate(arguments) if one == word or one.startswith(f"{word}=")]
     if not places or (places[1:] and not word.startswith("-")):  # one of them is the value of an option
         return None
-    at, known = places[0], options_of_command(arguments)
+    at = places[0]
+    known = options_of_command(arguments)
     name, *value = arguments[at].split("=", 1)
     rest = [*value, *arguments[at + 1 :]]
     if "--hosts" in known and (name in NEEDLESS or (name == "--nnodes" and rest[:1] == ["1"])):
         say(f"{name} is not needed")
-        return [*arguments[:at], *rest[name == "--nnodes" :]]
+        return [*arguments[:at], *(rest[1:] if name == "--nnodes" else rest)]
     real = (real_name(name, known) or "").split() or (None if value else _real_words(name, at, arguments, known))
     if real is None or (value and len(real) != 1):
         return None
@@ -199,8 +206,10 @@ def _real_words(word: str, at: int, arguments: Sequence[str], known: Collection[
     """Return the options that a word stands for by itself, such as `ring` or `--gossip`. None if that is open."""
     from mpitrain.training.description.misplaced import is_comparable, options_for
 
-    if word in ("help", "train"):
-        return ["--help"] if word == "help" else [] if "--strategy" in known else None
+    if word == "help":
+        return ["--help"]
+    if word == "train":
+        return [] if "--strategy" in known else None
     flags = {f"--{name}": value for name, value in options_for(re.sub("^--", "", word)).items()}
     neighbours = [*arguments[max(at - 1, 0) : at], *arguments[at + 1 : at + 2]]
     is_in_list = is_comparable(word) and any(map(is_comparable, neighbours))
