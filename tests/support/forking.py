@@ -34,7 +34,7 @@ def signals():
 
 def a_program_is_plain():
     assert held_back(subprocess.check_output(["cat", "/proc/self/status"], text=True)) == []
-    with subprocess.Popen(["sleep", "999"]) as program:
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as program:  # it ends with a worker that is terminated
         program.terminate()
     assert program.returncode == -signal.SIGTERM
     return os.getpid()
