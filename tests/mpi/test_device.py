@@ -178,22 +178,23 @@ def test_records_tell_when(worlds, transport):
 
 
 @pytest.mark.emulated_only
-def test_nccl_s_stand_in_looks_at_both_sides(worlds):
-    """Neighbours that mean different things by a message."""
+@pytest.mark.parametrize(("count", "kind", "received"), [(3, "FLOAT64", "24 of float64"), (2, "INT64", "16 of int64")])
+def test_nccl_s_stand_in_looks_at_both_sides(world, count, kind, received):
+    """Neighbours that mean different things by a message. After that error, a communicator is of no more use."""
+    from mpitrain.engines.devices.transport import reach_devices
     from mpitrain.ops.emulated.nccl import NcclError
 
-    world = worlds["nccl"]
     if world.size == 1:
         pytest.skip("one rank means what it says")
-    module, comm, _ = world.devices.nccl
     data, left, right = xp.zeros(8), (world.rank - 1) % world.size, (world.rank + 1) % world.size
-    for count, kind, received in ((3, "FLOAT64", "24 of float64"), (2, "INT64", "16 of int64")):
+    with reach_devices(world, find("emulated"), "nccl") as reaching:
+        module, comm, _ = reaching.devices.nccl
         module.groupStart()
         comm.send(data.data.ptr, 2, module.NCCL_FLOAT64, right, 0)
         comm.recv(data.data.ptr, count, getattr(module, f"NCCL_{kind}"), left, 0)
         with pytest.raises(NcclError) as refused:
             module.groupEnd()
-        assert str(refused.value) == (f"rank {left} sends 16 bytes of float64, rank {world.rank} receives {received}")
+    assert str(refused.value) == f"rank {left} sends 16 bytes of float64, rank {world.rank} receives {received}"
 
 
 def test_split(worlds):
