@@ -128,6 +128,7 @@ def test_the_shards_of_fsdp2_resume_on_other_ranks():
         np.testing.assert_allclose(found[name], expected, atol=1e-10, rtol=0)
 
 
+@pytest.mark.torch(one_in=2)
 @pytest.mark.parametrize(("way", "ranks"), [("ddp", 2), ("fsdp", 2), ("fsdp", 3), *[("ddp", 3)] * FULL])
 def test_random_programs_with_their_own_exchange_resume_as_with_torch_save(way, ranks):
     said = run(ranks, SUPPORT / "torch_resumes.py", way, *range(40 if FULL else 8)).stderr

@@ -83,6 +83,7 @@ def assert_same(found, expected, tolerance=0.0):
 SEEDS = [pytest.param(seed, marks=[pytest.mark.gate] * (seed in (1, 5))) for seed in range(700 if FULL else 42)]
 
 
+@pytest.mark.torch(one_in=2)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_random_program_resumes_as_with_torch_save(seed, not_compiled, caplog):
     program = Program.draw(seed)

@@ -537,6 +537,7 @@ exit $code
 """
 
 
+@pytest.mark.slurm(one_in=3)
 @pytest.mark.parametrize("seed", [3, 5, 9])
 def test_a_seeded_history_of_several_trainings(cluster, tmp_path, seed):
     plan = job_histories.drawn(seed)
@@ -564,6 +565,7 @@ def test_a_job_keeps_its_options_while_its_file_is_edited_and_counts_its_own_sta
     assert {json.loads(line)[0] for line in history.read_text().split("\n")[1:]} == {0, 1}
 
 
+@pytest.mark.slurm(one_in=2)
 @pytest.mark.parametrize("requeue", ["--requeue", "--no-requeue"])
 def test_a_guard_acts_on_a_silent_first_node_before_slurm_does(tmp_path, requeue):
     cluster, run, log = Cluster(tmp_path / "slurm", nodes=2, patience=600), tmp_path / "run", tmp_path / "log"

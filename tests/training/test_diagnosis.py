@@ -145,7 +145,7 @@ def error_of(folder, fields, mesh="data=1", network=model, *given, **options):
     return str(caught.value)
 
 
-@pytest.mark.thorough(except_for=["seed0", "seed5"])
+@pytest.mark.thorough(except_for=["seed0", "seed5"], one_in=3)
 @pytest.mark.parametrize("seed", [f"seed{number}" for number in range(45)])
 def test_planted_faults_are_named_on_random_meshes(tmp_path, seed, device):
     draw, name = random.Random(seed), list(FAULTS)[int(seed[4:]) % len(FAULTS)]

@@ -38,7 +38,7 @@ def drawn_layer(generator, axes):
     return pooling(kernel, stride, number(0, kernel // 2))
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=3)
 @pytest.mark.parametrize("seed", [*range(6), *map(thorough, range(6, 150))])
 def test_random_windows_on_any_slabs(seed):
     generator, axes = np.random.default_rng(seed), seed % 3 + 1

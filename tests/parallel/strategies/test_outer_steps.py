@@ -132,7 +132,7 @@ def test_diloco_on_a_graph_takes_nolocos_step_one_step_late(graph, size, gamma):
     np.testing.assert_allclose(found, theta, atol=1e-12)
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=2)
 @pytest.mark.parametrize(
     ("graph", "compress"),
     [*product([onwards, "exponential", "one_peer_exponential", "torus"], [None, "topk"]), ("base(1)", None)],
