@@ -234,8 +234,8 @@ class Relay:
                 if number == signal.SIGTERM:
                     time.sleep(SPARED)
                 number = signal.SIGUSR1
-            elif saves:
-                number = signal.SIGTERM  # on a single SIGINT srun only lists its tasks
+            elif saves or number == signal.SIGHUP:
+                number = signal.SIGTERM  # on a single SIGINT srun only lists its tasks; SIGHUP kills MPICH's launcher
         launcher.send_signal(number)
 
 

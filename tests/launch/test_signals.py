@@ -9,6 +9,7 @@ import pytest
 from deadlines import LIMIT, wait_until
 
 from mpitrain.launch.arguments import as_typed, hidden_from_launcher
+from mpitrain.launch.launcher import survey
 
 RUN = "-m", "mpitrain", "run", "-n", "2"
 
@@ -49,6 +50,8 @@ def ranks_in(folder, count=2):
     ],
 )
 def test_work_that_a_signal_has_cut_short_is_no_success(launch, tmp_path, sent, own, how, code):
+    if sent == "SIGUSR2" and survey(os.environ).launcher.family != "openmpi":
+        pytest.skip("SIGUSR2 kills MPICH's launcher")
     (tmp_path / "works.py").write_text(WORKS)
     process = launch(0, *RUN, "works.py", own, how)
     ranks_in(tmp_path)
