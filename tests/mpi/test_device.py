@@ -219,6 +219,8 @@ def test_a_dropped_plan_frees_its_array_and_its_requests(worlds, transport):
     # The library gives the number of a request that was freed to the next one.
     handles = {one.py2f() for one in gc.get_objects() if isinstance(one, MPI.Prequest) and one}
     del plan, data
+    if world.size == 1:  # its work has ended before the plan knew of it
+        gc.collect()
     assert array() is None
     if transport == "cuda_aware" and world.size > 1:
         later = [MPI.COMM_WORLD.Recv_init(np.ones(1), (world.rank + 1) % world.size) for _ in range(2000)]

@@ -252,7 +252,7 @@ def on_other_mesh(run):
         run | dict.fromkeys(SIDES[1:], 1) | {"schedule": "1f1b"},
     )
     other = other if is_allowed(other) else other | {"sharded": None}  # which some strategies take only in groups
-    for name in draw.sample([*SIDES[not has_one_model(run) :], "sharded"], len(SIDES)):
+    for name in draw.sample([*SIDES[depends_on_replicas(run) :], "sharded"], len(SIDES)):
         changed = other | {name: draw.choice([one for one in OPTIONS[name] if one != run[name]])}
         other = changed if ranks_of(changed) <= max(3, 2 * run["data"]) and is_allowed(changed) else other
     return other
@@ -260,6 +260,10 @@ def on_other_mesh(run):
 
 def has_one_model(run):
     return run["strategy"] == "sync" and not run["compress"]
+
+
+def depends_on_replicas(run):
+    return not has_one_model(run) or bool(run["non_iid"])
 
 
 def train(run, folder, steps=STEPS, start=None):
@@ -335,7 +339,7 @@ def _check(run, folder):
     if not (run["compress"] or found.skipped):  # float16 skips a step that overflows
         plain = {name: PLAIN[name] for name in (*SIDES, "schedule", "recompute", "sharded", "algorithm", "precision")}
         plain["graphs"] = False
-        expected = train(run | plain | ({} if has_one_model(run) else {"data": run["data"]}), f"{folder}/plain")
+        expected = train(run | plain | ({"data": run["data"]} if depends_on_replicas(run) else {}), f"{folder}/plain")
         assert_close(found.summary["train_loss"], expected.summary["train_loss"], tolerance, "the training loss")
         if not kind.local_statistics:
             assert_close(found.outputs, expected.outputs, tolerance, "the outputs")
