@@ -229,7 +229,7 @@ def main(
             PICTURES[name](by_title, processor)
     if not only:
         facts = results[known["world"].commands["allreduce"]][-1]["environment"]
-        page = tables.renewed(page, "machine", "", processor, tables.machine(facts, time.strftime("%d %B %Y"), jobs))
+        page = tables.renewed(page, "machine", "", processor, tables.machine(facts, time.strftime("%-d %B %Y"), jobs))
     PAGE.write_text(page)
 
 
