@@ -275,6 +275,9 @@ class Lines(io.TextIOBase):
     def flush(self) -> None:
         self._output.flush()
 
+    def __del__(self) -> None:
+        """Do not flush, as files do: the output belongs to the caller, who may have closed it."""
+
     def fileno(self) -> int:
         return self._output.fileno()
 

@@ -1,5 +1,6 @@
 """Programs written for mpi4py on virtual ranks: what each rank has of its own, what its calls take, how it ends."""
 
+import gc
 import io
 import logging
 import os
@@ -8,6 +9,7 @@ import subprocess
 import sys
 import threading
 import time
+from contextlib import redirect_stdout
 from dataclasses import replace
 
 import numpy as np
@@ -67,6 +69,26 @@ def test_lines_are_printed_whole(capsys):
     assert sorted(capsys.readouterr().out.splitlines()) == [
         "[0] no end", "[0] one two 0", "[1] no end", "[1] one two 1",
     ]  # fmt: skip
+
+
+def test_the_output_is_left_alone_after_the_run():
+    """From Python 3.13 on, a flush of a closed file by the garbage collector prints a traceback."""
+    flushes = []
+
+    class Output(io.StringIO):
+        def flush(self):
+            flushes.append(self.closed)
+
+    with Output() as output, redirect_stdout(output):
+        gc.disable()
+        try:
+            run(lambda: print("a line"), 2)
+            assert output.getvalue() == "a line\n" * 2
+            output.close()
+        finally:
+            gc.enable()
+    gc.collect()
+    assert flushes and not any(flushes)
 
 
 def test_a_message_takes_its_price():
