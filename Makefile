@@ -163,11 +163,13 @@ test-newest:  ## the main tests and those against PyTorch, with the newest versi
 	$(MAKE) VENV=.venv-newest CONSTRAINTS= test
 	$(MAKE) VENV=.venv-newest CONSTRAINTS= test-torch $(THINNED)
 
-# The library must be loaded before Python. Fibers change stacks, which it takes for a fault unless told not to look.
+# The library must be loaded before Python, and C++'s with it, or greenlet cannot throw.
+# Fibers change stacks, which it takes for a fault unless told not to look.
 # At -O1, gcc 12 takes locals of unrolled loops for out of scope.
 SANITIZER := -fsanitize=address -fno-sanitize-address-use-after-scope -O1 -g1
 test-asan: $(VENV)/installed-test  ## all kernels, on the CPU, under AddressSanitizer: reads and writes beside their arrays
-	LD_PRELOAD=$$(g++ -print-file-name=libasan.so) ASAN_OPTIONS=detect_leaks=0:detect_stack_use_after_return=0 \
+	LD_PRELOAD="$$(g++ -print-file-name=libasan.so) $$(g++ -print-file-name=libstdc++.so)" \
+	    ASAN_OPTIONS=detect_leaks=0:detect_stack_use_after_return=0 \
 	    MPITRAIN_KERNEL_FLAGS='$(SANITIZER)' $(PYTEST) --suite=kernels --numprocesses auto --dist worksteal
 
 MINUTES ?= 10
