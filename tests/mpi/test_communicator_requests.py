@@ -9,6 +9,7 @@ from cases import OURS
 
 import mpitrain
 from mpitrain import Communicator, ScheduleError
+from mpitrain.engines.communicator.requests import CollectivePrequest
 from mpitrain.engines.mpi.world import MPIWorld
 
 pytestmark = [pytest.mark.mpi, pytest.mark.gate]
@@ -224,7 +225,9 @@ def test_persistent_calls_that_the_cache_knows_are_compared_and_follow_shared_me
         return type(request)
 
     if comm.calls.world.shared is not None:
-        assert {kind_of_request(count) for count in (5000, 5000, 5001, 5002, 5003, 5000)} == {mpi.Prequest}
+        kinds = {kind_of_request(count) for count in (5000, 5000, 5001, 5002, 5003, 5000)}
+        name, version = mpi.get_vendor()
+        assert kinds == {CollectivePrequest if name == "Open MPI" and version < (5,) else mpi.Prequest}  # 4.1 has none
         with pytest.raises(mpitrain.CollectiveMismatch, match="plan of allreduce"):
             kind_of_request(5001 if comm.rank else 5000)
         comm.empty(1)

@@ -65,9 +65,19 @@ def test_a_thread_moves_works_while_the_program_computes(moved_by, engine, algor
         assert work.wait() is plan.result
 
 
+def started_by_rank_0_first(world):
+    """A ring that cannot end until rank 0 moves it on. The last of ranks that start at will may see it end at once."""
+    plan = world.plan("allreduce", np.ones(LONG), algorithm="ring", engine="mpi")
+    work = plan.start() if world.rank == 0 else None
+    MPI.COMM_WORLD.Barrier()
+    work = plan.start() if work is None else work
+    MPI.COMM_WORLD.Barrier()
+    return work
+
+
 def test_works_move_between_layers(moved_by):
     world = moved_by("layers")
-    work = world.plan("allreduce", np.ones(LONG), algorithm="ring", engine="mpi").start()
+    work = started_by_rank_0_first(world)
     assert work.done == (world.size == 1)
     assert ends_by_itself(work, world.move_on)
     assert (work.wait() == world.size).all()
@@ -77,7 +87,7 @@ def test_works_move_between_layers(moved_by):
 def test_works_stay_where_they_are_in_between(moved_by, mode):
     world = moved_by(mode)
     if world.size > 1:
-        work = world.plan("allreduce", np.ones(LONG), algorithm="ring", engine="mpi").start()
+        work = started_by_rank_0_first(world)
         for _ in range(50):
             if mode == "none":
                 world.move_on()
