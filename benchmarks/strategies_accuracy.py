@@ -17,7 +17,7 @@ most of the drift; unequal_data.py shows it.
     tracking                83.1 ± 0.1    83.0 ± 0.5         795 KiB           0.49 s      5.5 s
     d2                      83.2 ± 0.4    83.3 ± 0.0         795 KiB           0.49 s      5.5 s
     quasi_global            83.4 ± 1.3    82.6 ± 0.4         398 KiB           0.35 s      2.9 s
-    relaysum                83.4 ± 0.1    83.7 ± 0.4         696 KiB           0.60 s      6.6 s
+    relaysum                83.4 ± 0.1    83.7 ± 0.4         696 KiB           0.60 s      6.5 s
     adpsgd                  84.3 ± 0.7    81.6 ± 0.4         246 KiB           0.79 s      2.1 s
     server                  83.4 ± 0.6    83.1 ± 0.5         714 KiB           1.86 s     11.8 s
     local                   83.6 ± 0.8    81.6 ± 0.8          87 KiB           0.25 s      0.8 s
