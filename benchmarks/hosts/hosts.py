@@ -95,10 +95,13 @@ def command(hosts: Hosts, ranks_per_host: int, program: tuple[str, ...]) -> tupl
     if launcher.family == "mpich":
         options = ["-launcher", "ssh", "-launcher-exec", agent, "-iface", "eth0", "-hosts", where]
     else:
+        if launcher.is_before_openmpi_5:
+            daemons, shared = ["--mca", "plm_rsh_agent", agent, "--mca", "oob_tcp_if_include", network], "vader"
+        else:
+            daemons, shared = ["--prtemca", "plm_ssh_agent", agent, "--prtemca", "prte_if_include", network], "sm"
         options = [
-            "--allow-run-as-root", "--host", where, "--prtemca", "plm_ssh_agent", agent, "--bind-to", "none",
-            "--prtemca", "prte_if_include", network, "--mca", "btl_tcp_if_include", network,
-            "--mca", "pml", "ob1", "--mca", "btl", "tcp,sm,self",
+            "--allow-run-as-root", "--host", where, *daemons, "--bind-to", "none",
+            "--mca", "btl_tcp_if_include", network, "--mca", "pml", "ob1", "--mca", "btl", f"tcp,{shared},self",
         ]  # fmt: skip
         if int(ranks) > (os.cpu_count() or 1):  # ranks share cores, so who waits must let others run
             options += ["--mca", "mpi_yield_when_idle", "1"]

@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 from deadlines import LIMIT
 
+from mpitrain.launch.library import description
+
 sys.path.insert(0, str(Path(__file__).parents[2] / "benchmarks" / "hosts"))
 import hosts as emulated
 
@@ -75,6 +77,13 @@ found["get"] = float(abs(got - (np.arange(3, 100_003) + peer)).max())
 window.free()
 (folder / f"{world.rank}.json").write_text(json.dumps(found))
 """
+
+
+@pytest.fixture(autouse=True)
+def windows_over_tcp(monkeypatch):
+    """The setting that the manual gives for Open MPI 4.1."""
+    if description().startswith("Open MPI v4"):
+        monkeypatch.setenv("OMPI_MCA_osc", "ucx,sm")
 
 
 def results_of(program, hosts, ranks_per_host, folder, *words):
