@@ -165,6 +165,29 @@ def test_a_missing_mpi_library_is_one_line(job, ranks, arguments):
     assert len(re.findall("mpitrain: mpi4py cannot load an MPI library on .*/nowhere/libmpi.so.*pip", said)) == 1, said
 
 
+STARTS_AS_THE_FIRST_GIVES_UP = """
+from pathlib import Path
+from mpitrain.engines.watch import endings
+if rank == 0:
+    abort = endings.abort_without_mpi
+    endings.abort_without_mpi = lambda code: (Path("gave-up").touch(), abort(code))
+else:
+    import mpi4py
+    mpi4py.rc.initialize = False
+    from mpi4py import MPI
+    while not Path("gave-up").exists():
+        time.sleep(0.01)
+    time.sleep(endings.TELLING + 0.15)
+    MPI.Init()
+"""
+
+
+def test_a_rank_without_a_library_lets_a_slower_one_reach_the_launcher(job):
+    """Open MPI 5.0.11 hangs, or prints this error, if a rank connects in the quarter second after another's exit."""
+    code, said = job(2, WITHOUT_LIBRARY.format((0,)) + STARTS_AS_THE_FIRST_GIVES_UP, *SHORT)
+    assert code == 2 and "cannot load an MPI library" in said and "PMIX_ERR_UNREACH" not in said, said
+
+
 @pytest.mark.parametrize(
     "ranks",
     [(0, 1), pytest.param((0,), marks=pytest.mark.any_library), pytest.param((1,), marks=pytest.mark.any_library)],

@@ -37,6 +37,8 @@ if TYPE_CHECKING:
 TELLING = 0.3
 """Seconds for the launcher to pass on what a rank last said: at an abort MPICH's mpiexec throws away the rest."""
 
+JOINING = 2.0
+"""Seconds for the other ranks to connect to Open MPI's mpirun: it may hang if one does so while it ends the job."""
 
 FAULTS: list[Callable[[], str | None]] = []
 """Each returns what another library has found wrong in the background, if anything: then the watch ends the job."""
@@ -63,9 +65,12 @@ def abort_without_mpi(code: int) -> None:
     """
     import socket
 
+    with suppress(OSError, ValueError):
+        sys.stdout.flush()
+    if "OMPI_COMM_WORLD_RANK" in os.environ:
+        time.sleep(JOINING)
     tell("failed")
     with suppress(KeyError, OSError, ValueError):  # another launcher, or a script in between has closed the socket
-        sys.stdout.flush()
         time.sleep(TELLING)
         with socket.socket(fileno=os.dup(int(os.environ["PMI_FD"]))) as launcher:
             launcher.settimeout(TIMES.ending)
