@@ -18,8 +18,8 @@ def scale(device: Device) -> str:
 
 
 def limit(device: Device, seconds: float) -> float:
-    """Return the time limit for a job that a GPU does in `seconds`. The mock interprets every instruction."""
-    return 20 * seconds if _is_mock(device) else seconds
+    """Return the time limit for a job that a GPU does in `seconds`. What stands in for a GPU is much slower."""
+    return seconds if scale(device) == "full" else 20 * seconds
 
 
 def _is_mock(device: Device) -> bool:

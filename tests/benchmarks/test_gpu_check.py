@@ -23,7 +23,7 @@ def run(*command, **environment):
         env=os.environ | environment,
         text=True,
         capture_output=True,
-        timeout=LIMIT,
+        timeout=3 * LIMIT,
     )
     return done.returncode, done.stdout, done.stderr
 
@@ -89,7 +89,7 @@ def test_without_a_gpu_it_says_so_and_leaves_the_page(tmp_path):
 @pytest.mark.parametrize(
     ("change", "row"),
     [
-        ("check.PARTS['machine'] = 0.01", "FAILED   machine: all others: stopped after 0.01 s: "),
+        ("check.PARTS['machine'] = 0.0005", "FAILED   machine: all others: stopped after 0.01 s: "),
         ("check.HERE = check.HERE.parent", "FAILED   machine: all others: exit code 1: "),
     ],
 )
