@@ -140,6 +140,21 @@ def test_what_state_lacks_is_refused_at_once(make):
         assert_resumes(lambda own: own.kept.update(more=make(own)))
 
 
+def after_an_interrupted_scaler(own):
+    """Until its `update`, a scaler keeps the optimiser's address. A later optimiser may get the same one."""
+    own.scaler = torch.amp.GradScaler("cpu", 4.0)
+    own.scaler.scale(own.model.bias.sum()).backward()
+    own.scaler.unscale_(own.optimiser)
+
+
+def test_an_interrupted_scaler_that_goes_on_is_refused():
+    def prepare(own):
+        after_an_interrupted_scaler(own)
+        own.update = lambda: (own.scaler.step(own.optimiser), own.scaler.update())
+
+    assert "State does not have the GradScaler" in on(3, prepare)
+
+
 def test_a_tensor_that_joins_late_is_refused_also_on_ranks_without_samples():
     def prepare(own):
         scale = torch.ones(1, requires_grad=True)
@@ -235,7 +250,9 @@ def with_a_function_of_the_state(own):
 SCHEDULED = [by_hand, phases, after_a_finder, with_a_new_base, with_a_function_of_the_state]
 
 
-@pytest.mark.parametrize("prepare", [inputs_and_a_teacher, optimisers_without_a_past, *SCHEDULED])
+@pytest.mark.parametrize(
+    "prepare", [inputs_and_a_teacher, optimisers_without_a_past, after_an_interrupted_scaler, *SCHEDULED]
+)
 def test_a_loop_that_lacks_nothing_resumes(prepare):
     assert_resumes(prepare)
 

@@ -48,9 +48,14 @@ class Omissions:
         if self._trains(optimiser):
             if not is_kept and any(optimiser.state.values()) and not self._holds(optimiser):
                 _refuse(optimiser, "that steps")
-            for scaler in self._scalers:
-                if id(optimiser) in getattr(scaler, "_per_optimizer_states", ()) and not self._holds(scaler):
+            for scaler, earlier in self._scalers:
+                record = _records_of(scaler).get(id(optimiser))
+                if record is None or self._holds(scaler):
+                    continue
+                if record is not earlier.get(id(optimiser)):
                     _refuse(scaler, f"of its {type(optimiser).__name__}")
+                # An interrupted step has left it, perhaps for an optimiser that had this address. The next step tells.
+                self._checked.discard(optimiser)
         elif not self._sees_losses and self.is_stranger(optimiser):
             _refuse(optimiser, "that steps, nor its module")
 
@@ -68,7 +73,7 @@ class Omissions:
 
     def _search(self) -> None:
         found = _objects_with_steps()
-        self._scalers = [one for one in found if isinstance(one, torch.amp.GradScaler)]
+        self._scalers = [(one, dict(_records_of(one))) for one in found if isinstance(one, torch.amp.GradScaler)]
         for optimiser in (one for one in found if _is_optimiser(one) and self._trains(one)):
             for one in (one for one in found if _serves(one, optimiser) and not self._holds(one)):
                 self._schedulers.setdefault(id(one), (one, optimiser, _counters_of(one)))
@@ -106,6 +111,11 @@ def _serves(one: Any, optimiser: Any) -> bool:
     if hasattr(one, "param_groups") or any(isinstance(part, torch.nn.Module) for part in (one, *held)):
         return False  # a wrapper of the optimiser, or the program's trainer
     return any(part is optimiser for part in held)
+
+
+def _records_of(scaler: Any) -> dict[int, Any]:
+    """Return what a scaler has recorded since its last `update`, by the `id` of each optimiser."""
+    return getattr(scaler, "_per_optimizer_states", {})
 
 
 def _counters_of(scheduler: Any) -> list[str]:
