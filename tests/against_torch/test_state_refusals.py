@@ -196,6 +196,21 @@ def test_a_scheduler_that_is_made_in_the_loop_is_refused_beside_another():
     assert "does not have the CosineAnnealingLR" in on(2, prepare)
 
 
+def test_a_new_gradient_at_the_address_of_a_used_one_is_not_dropped(tmp_path):
+    model = nn.Linear(4, 4).double()
+    optimiser = optim.SGD(model.parameters(), 0.1)
+    state = State(tmp_path / "run", progress="none", model=model, optimiser=optimiser)
+    with pytest.raises(UsageError, match=r"step 2: model.bias has a gradient .* expected zero_grad"):
+        for step in state.steps(TensorDataset(POINTS, LABELS), global_batch=10, epochs=1):
+            for x, y in step:
+                step.backward(cross_entropy(model(x), y))
+            optimiser.step()
+            address = id(model.bias.grad)
+            optimiser.zero_grad()
+            made = [torch.ones_like(model.bias) for _ in range(1000)]
+            model.bias.grad = min(made, key=lambda one: id(one) != address)
+
+
 def test_with_its_own_loader_a_loop_must_give_all_that_it_optimises():
     first, second = nn.Linear(1, 1), nn.Linear(1, 1)
     optimiser = optim.SGD(second.parameters())

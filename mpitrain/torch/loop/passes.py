@@ -10,6 +10,7 @@ multiplied by a power of two, which changes no bit in other types.
 
 import math
 import time
+import weakref
 from collections.abc import Callable, Collection, Generator, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field
@@ -124,7 +125,7 @@ class TorchPasses:
         self._age = 0
         self._scales = [1.0 for _ in self._scalers]  # in the latest pass
         self._open: OpenPass | None = None
-        self._given: set[int] = set()  # the identities of the last pass's gradients
+        self._given: dict[str, weakref.ref[Any]] = {}  # the last pass's gradients; a new one may get a freed one's id
         self._stepped: list[Any] = []  # the optimisers, since then
         self._others = WeakTensorKeyDictionary()  # the step in which each leaf outside was found, and its values then
         self._changed_other = ""  # the shape of one that has changed since
@@ -399,7 +400,7 @@ class TorchPasses:
         _multiply(gradients, factor)
         for name, gradient in gradients.items():
             self._parameters[name].grad = gradient.to(self._parameters[name])
-        self._given = {id(self._parameters[name].grad) for name in gradients}
+        self._given = {name: weakref.ref(self._parameters[name].grad) for name in gradients}
         self._stepped = []
         if self._scalers:
             self.counts[self.done] = float(total[COUNT])
@@ -527,8 +528,8 @@ class TorchPasses:
         stepped = [*self._stepped, *(one for one in optimisers if has_overflowed or id(one) in checked)]
         optimised = {one for optimiser in optimisers for one in parameters_of(optimiser)}
         updated = {one for optimiser in stepped for one in parameters_of(optimiser)}
-        for one in left.values():
-            if one not in optimised or (one in updated and id(one.grad) in self._given):
+        for name, one in left.items():
+            if one not in optimised or (one in updated and name in self._given and self._given[name]() is one.grad):
                 one.grad = None
         return {name: (one.grad, one.grad._version) for name, one in left.items() if one.grad is not None}
 
