@@ -11,14 +11,6 @@ in tests/support, which here only counts. So nothing here is a time that was mea
 - ratio: the median over the rounds of that time, divided by the first version's.
 - memory: what CuPy's pools have reserved.
 
-With --kernels it prints the counters of each kernel instead, and an ESTIMATE of its time on an A100:
-
-- MB: what it reads and writes of its arrays, each byte once.
-- sectors, banks: the sectors of global memory and the wavefronts of shared memory, over the ideal.
-- width: the mean bytes of a thread's access to global memory.
-- float64: the share of these among the instructions.
-- occupancy, limit: those of the kernel's longest launch. The limit is the resource that takes longest.
-
 With --compile it measures the first step of GPT-2 instead: the CPU time in NVRTC, for sm_90 and with an empty cache.
 """
 
@@ -39,7 +31,6 @@ import numpy as np
 from gpu_models import TITLES, trainer_for, write_files
 
 from mpitrain.device import find
-from mpitrain.ops import launch
 
 ROOT = Path(__file__).parents[1]
 sys.path.append(str(ROOT / "tests" / "support"))
@@ -145,35 +136,6 @@ def serve(name: str, folder: Path, mode: str) -> None:
     mock_cuda.leave()
 
 
-def print_kernels(name: str, folder: Path) -> None:
-    """Print the counters of each kernel in a step, and the estimates."""
-    import mock_cuda
-    from mock_cuda.estimates import MOST_WARPS, limits
-    from mock_cuda.profiler import by_kernel
-
-    profiler = mock_cuda.install(profiles=1).profiler
-    profiler.watch(launch)
-    trainer = trainer_for(name, folder, find("cuda"), graphs=False)
-    trainer.step()
-    with profiler.recording() as launches:
-        trainer.step()
-    total, moved = (sum(counted[key] for _, counted in launches) for key in ("seconds", "bytes"))
-    print(f"{TITLES[name]}: {moved / 1e9:.1f} GB moved, in an estimated {1e3 * total:.1f} ms on an A100\n")
-    print(f"{'kernel':40} launches  est. ms      MB  instr., M sectors banks width float64 occupancy limit")
-    longest = dict(sorted(launches, key=lambda launch: launch[1]["seconds"]))
-    for kernel, sums in sorted(by_kernel(launches).items(), key=lambda item: -item[1]["seconds"]):
-        line = f"{kernel[:40]:40} {sums['launches']:8} {1e3 * sums['seconds']:8.3f} {sums['bytes'] / 1e6:7.0f}"
-        if sums["requests"]:
-            one, seconds = longest[kernel], limits(longest[kernel])
-            line += f" {sums['issued'] / 1e6:10.1f} {sums['sectors'] / sums['ideal_sectors']:7.2f}"
-            line += f" {sums['wavefronts'] / sums['ideal_wavefronts'] if sums['wavefronts'] else 1:5.2f}"
-            line += f" {sums['widths'] / sums['requests']:5.1f} {sums['doubles'] / sums['issued']:7.0%}"
-            line += f" {one['resident'] * one['warps'] / MOST_WARPS:9.0%} {max(seconds, key=seconds.__getitem__)}"
-        print(line)
-    print()
-    mock_cuda.leave()
-
-
 def start_worker(name: str, folder: Path, mode: str, root: Path, **pipes: Any) -> subprocess.Popen[str]:
     """Start this program for one step, with the version of mpitrain that is in `root`."""
     command = [sys.executable, __file__, "--serve", mode, "--folder", str(folder), name]
@@ -215,27 +177,18 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("steps", nargs="*", default=list(TITLES), help=f"some of {', '.join(TITLES)}")
     parser.add_argument("--against", metavar="COMMIT", help="measure this version, too")
-    parser.add_argument("--kernels", action="store_true", help="print counters and estimated times instead")
     parser.add_argument("--compile", action="store_true", help="measure the time in NVRTC instead")
     parser.add_argument("--folder", type=Path, help="where the models' files stay, 1.5 GB; default: a temporary one")
     parser.add_argument("--serve", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if unknown := set(options.steps) - set(TITLES):
         parser.error(f"no step {min(unknown)}: expected some of {', '.join(TITLES)}")
-    if options.serve == "kernels":
-        print_kernels(options.steps[0], options.folder)
     if options.serve:
         serve(options.steps[0], options.folder, options.serve)
     with tempfile.TemporaryDirectory() as temporary:
         folder = options.folder or Path(temporary)
         versions = {options.against: checked_out(options.against, folder / options.against)} if options.against else {}
         versions["this"] = ROOT
-        if options.kernels:
-            for name, (version, root) in itertools.product(options.steps, versions.items()):
-                print(f"{version}: ", end="", flush=True)
-                if start_worker(name, write_files(name, folder), "kernels", root).wait():
-                    sys.exit(1)
-            return
         if options.compile:
             for version, found in measure("gpt2", write_files("gpt2", folder), "compile", versions).items():
                 print(f"{version}: {found['compilations']} compilations, {found['compiling']:.1f} s")

@@ -36,7 +36,6 @@ PARTS = {
     "training": 220,
     "bandwidth": 60,
     "steps": 100,
-    "estimates": 180,
 }
 
 

@@ -45,7 +45,7 @@ def test_all_of_it_runs(tmp_path):
         "skipped  training: without NCCL: no CuPy",
     ]
     parts = {line.split()[1].removesuffix(":") for line in rows(out)}
-    assert parts == {"machine", "compile", "parity", "NCCL", "training", "bandwidth", "step", "estimate"}
+    assert parts == {"machine", "compile", "parity", "NCCL", "training", "bandwidth", "step"}
     text = page.read_text()
     assert "Nothing failed." in text and "- GPU: emulated on the CPU, 80 GiB" in text
     assert "| allreduce by ring, ranks: 4 " in text

@@ -1,7 +1,5 @@
 """`make gpu-check` over the mock of CUDA, as on a machine with one GPU."""
 
-import re
-from ast import literal_eval
 from pathlib import Path
 
 import pytest
@@ -23,12 +21,3 @@ def test_all_of_it_runs_and_leaves_the_manual_alone(python):
     for what in ("compile: all others", "by ring, ranks: 4", "a hang in NCCL", "several communicators", "step: resnet"):
         assert any(what in row for row in rows if row.startswith("ok ")), what
     assert (ROOT / "docs/guides/train-on-gpus.md").read_bytes() == manual
-
-
-def test_the_manual_has_the_estimates_that_the_counters_give(python):
-    """Within 5 %: they depend on the version of NVRTC."""
-    program = "import clone; clone.use(); from estimates import stated; print(stated())"
-    stated = literal_eval(python(0, "-c", f"import sys; sys.path.insert(0, {str(CHECK)!r}); {program}")[1])
-    code, out, errors = python(0, ROOT / "benchmarks" / "gpu_steps.py", "--kernels", *stated)
-    assert code == 0, errors
-    assert list(map(float, re.findall(r"an estimated ([\d.]+) ms", out))) == pytest.approx(list(stated.values()), 0.05)

@@ -30,10 +30,6 @@ def test_the_mock_itself(passes):
     passes("real_cupy/of_the_mock.py")
 
 
-def test_counters(passes):
-    passes("real_cupy/counters.py", MOCK_CUDA="profiles=1")
-
-
 def test_every_kernel(passes):
     not_for_gpus = (f"--ignore={TESTS / 'kernels' / name}" for name in ("native", "test_executor.py", "test_nvrtc.py"))
     out = passes("kernels optim/test_on_a_device.py ops/tape/test_device_indices.py", *not_for_gpus)

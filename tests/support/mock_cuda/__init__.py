@@ -7,7 +7,6 @@ NumPy. Call `install` before CuPy is imported, and end the process with `leave`;
     libraries.py                                sorting, Fourier transforms and solvers
     gpu.py, streams.py                          memory, and the order of work
     interpreter/                                kernels
-    profiler.py, estimates.py                   counters of large launches, and estimates of their times
     plugin.py                                   runs the tests of the emulated device on CuPy
 
 MOCK_CUDA sets it up, as in `MOCK_CUDA="capability=80 nccl=0"`: see `install`. What is compiled stays in the folder
@@ -21,17 +20,15 @@ import sys
 import traceback
 from pathlib import Path
 
-from mock_cuda import estimates
 from mock_cuda.cublas import Cublas
 from mock_cuda.driver import Driver
 from mock_cuda.gpu import GPUs
 from mock_cuda.libraries import replace_libraries
 from mock_cuda.linking import address_of, imported, load_library, offer
 from mock_cuda.nccl import Nccl
-from mock_cuda.profiler import Profiler
 from mock_cuda.runtime import Runtime
 
-DEFAULTS = {"computes": 1, "profiles": 0, "nccl": 1, "aware": 0, "capability": 90, "gpus": 8}
+DEFAULTS = {"computes": 1, "nccl": 1, "aware": 0, "capability": 90, "gpus": 8}
 
 # Without importing mpitrain, which is left to the program, and may be another version.
 BY_CAPABILITY = runpy.run_path(str(Path(__file__).parents[3] / "mpitrain/ops/emulated/_limits.py"))["BY_CAPABILITY"]
@@ -54,7 +51,6 @@ def install(**options):
 
     Args:
         computes: If 0, nothing is compiled or computed. That is for counting the work of steps that are too large.
-        profiles: If 1, the GPU is an A100, nothing is computed, and `gpus.profiler` counts kernels.
         nccl: If 0, there is no NCCL.
         aware: If 1, the host can use the addresses of the GPU, and so can MPI. Else that crashes.
         capability: The compute capability, which sets the sizes of shared memory and of memory. Default: 90.
@@ -63,11 +59,7 @@ def install(**options):
     global gpus
     pairs = (word.split("=") for word in os.environ.get("MOCK_CUDA", "").split())
     options = DEFAULTS | {name: int(value) for name, value in pairs} | options
-    if options["profiles"]:
-        options |= {"computes": 0, "capability": estimates.CAPABILITY}
     gpus = GPUs(options["computes"], options["aware"], BY_CAPABILITY[options["capability"]])
-    if options["profiles"]:
-        gpus.profiler, gpus.memory.total = Profiler(gpus, cache()), estimates.MEMORY
     runtime = Runtime(gpus, options["capability"], options["gpus"])
     libraries = {
         RUNTIME: (runtime, "cuda", []),
@@ -89,7 +81,7 @@ def install(**options):
     replace_libraries(cupy, gpus)
     if gpus.computes:
         runtime.in_each_thread = lambda: _watch_pool(cupy)
-    elif not gpus.profiler:
+    else:
         cupy.cuda.compiler._compile_module_with_cache = lambda *arguments, **options: _empty_module(cupy)
     return gpus
 

@@ -35,11 +35,6 @@ class Product(NamedTuple):
         return tuple(np.dtype(TYPES[kind]).itemsize for kind in self.types)
 
     @property
-    def nbytes(self):
-        shapes = zip(self.stored_shapes, self.itemsizes, strict=True)
-        return self.sizes[3] * sum(rows * columns * size for (rows, columns), size in shapes)
-
-    @property
     def is_aligned(self):
         """Whether it meets the conditions for the fastest kernels, in "Tensor Core Usage" of cuBLAS's manual."""
         operands = zip(self.stored_shapes, self.leading, self.itemsizes, self.addresses, strict=True)
@@ -87,8 +82,6 @@ class Cublas:
         wide = np.result_type(np.float32, TYPES[types[2]])
         alpha, beta = (self._gpus.memory.view(address, (), wide)[()] for address in (alpha, beta))
         self._gpus.products.append(product)
-        if self._gpus.profiler:
-            self._gpus.profiler.product(product)
         self._gpus.give("product", self._streams[handle], lambda: self._multiply(product, alpha, beta))
 
     def cublasGemmEx(

@@ -5,7 +5,6 @@ import math
 from ctypes import c_int, c_uint64
 from dataclasses import dataclass
 
-from mock_cuda import estimates
 from mock_cuda.gpu import Refused, as_int, put
 from mock_cuda.interpreter import ptx
 from mock_cuda.interpreter.compiler import Compiler
@@ -13,6 +12,7 @@ from mock_cuda.interpreter.kernel import Kernel
 
 SHARED = 48 << 10  # bytes, unless a kernel asks for more
 LARGEST = (2**31 - 1, 65535, 65535, 1024, 1024, 64)  # grid and block
+RESIDENT_BLOCKS, RESIDENT_THREADS = 32, 2048  # of a multiprocessor, at most
 STATIC_BYTES, MOST_DYNAMIC_BYTES = 1, 8  # CUfunction_attribute
 
 
@@ -29,7 +29,7 @@ class Function:
 class Driver:
     def __init__(self, gpus, cache):
         self._gpus, self._modules, self._functions = gpus, {}, {}
-        self._compiler = Compiler(cache) if gpus.computes or gpus.profiler else None
+        self._compiler = Compiler(cache) if gpus.computes else None
 
     def cuDriverGetVersion(self, out):
         put(out, 13000, c_int)
@@ -57,10 +57,9 @@ class Driver:
         function.most_dynamic = as_int(nbytes)
 
     def cuOccupancyMaxActiveBlocksPerMultiprocessor(self, out, handle, threads, shared):
-        """Answer for an A100. Only the profiler knows the registers."""
-        function, profiler = self._functions[handle], self._gpus.profiler
-        registers = profiler.registers(function.name) if profiler else 1
-        put(out, estimates.resident_blocks(as_int(threads), registers, function.static + shared), c_int)
+        """Answer by threads and shared memory. Only a GPU's assembler knows the registers."""
+        by_memory = self._gpus.most_shared // max(1, self._functions[handle].static + shared)
+        put(out, min(RESIDENT_BLOCKS, RESIDENT_THREADS // as_int(threads), by_memory), c_int)
 
     def cuLaunchKernel(self, handle, across, down, deep, x, y, z, shared, stream, pointers):
         function, shape, shared = (
@@ -83,8 +82,6 @@ class Driver:
             self._gpus.counters.update({(function.name, name): count for name, count in counted.items()})
 
         self._gpus.counters[function.name, "threads"] += math.prod(shape)
-        if self._gpus.profiler:
-            self._gpus.profiler.kernel(code, shape, shared, arguments)
         self._gpus.give(function.name, stream, run)
 
     def cuGetErrorName(self, error, out):

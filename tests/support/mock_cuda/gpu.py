@@ -98,7 +98,6 @@ class GPUs:
         products: The arguments of cuBLAS's products.
         counters: What the interpreter has counted, by the kernel's name and the counter's.
         needs: For each stream that is captured, what its graph needs; see `need`.
-        profiler: None, or the `Profiler` that is shown all work.
         nccl_error: What NCCL reports in the background. Tests set it.
     """
 
@@ -106,7 +105,7 @@ class GPUs:
         self.computes, self.memory, self.streams = computes, Memory(aware, limits.memory), Streams()
         self.most_shared, self.needs = limits.shared, {}
         self.used, self.log, self.products, self.counters, self.nccl_error = set(), [], [], Counter(), 0
-        self.thread, self.profiler = threading.local(), None
+        self.thread = threading.local()
         self._handles, self._owners, self._texts = itertools.count(4096), {}, []
 
     @property

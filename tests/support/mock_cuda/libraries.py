@@ -66,8 +66,6 @@ def _replace_sorting(cupy, gpus):
     thrust, view = cupy.cuda.thrust, gpus.memory.view
 
     def give(work):
-        if gpus.profiler:
-            work()
         gpus.give("sort", cupy.cuda.get_current_stream().ptr, work)
 
     def sort(dtype, values, keys, shape, descending):

@@ -8,7 +8,6 @@ from functools import partial
 
 import numpy as np
 
-from mock_cuda import estimates
 from mock_cuda.gpu import Refused, as_int, put
 from mock_cuda.streams import DEFAULT
 
@@ -22,7 +21,7 @@ class Runtime:
         self._count = count
         self._gpus, self._memory, self._streams = gpus, gpus.memory, gpus.streams
         # By cudaDeviceAttr. With few multiprocessors, the loops of small kernels go round more than once.
-        multiprocessors = 2 if gpus.computes else estimates.MULTIPROCESSORS if gpus.profiler else 132
+        multiprocessors = 2 if gpus.computes else 132
         self._attributes = {1: 1024, 10: 32, 16: multiprocessors, 75: capability // 10, 76: capability % 10}
         self._attributes[97] = gpus.most_shared
         self._marks, self._times, self._graphs = {}, {}, {}
@@ -95,9 +94,6 @@ class Runtime:
         self._gpus.give("copy" if len(on_device) == 2 else "transfer", stream, lambda: np.copyto(out, given))
         if target not in on_device and not self._gpus.computes:
             out[:] = 0
-            given = out
-        if self._gpus.profiler:
-            self._gpus.profiler.copy(lambda: np.copyto(out, given), nbytes, 2 if len(on_device) == 2 else 0)
         if target not in on_device and not memory.is_pinned(target):
             return self.cudaStreamSynchronize(stream)
 
@@ -107,8 +103,6 @@ class Runtime:
     def cudaMemsetAsync(self, target, value, nbytes, stream):
         self._memory.check_range(target, nbytes)
         fill = partial(self._memory.view(target, nbytes).fill, value & 0xFF)
-        if self._gpus.profiler:
-            self._gpus.profiler.copy(fill, nbytes, 1)
         self._gpus.give("fill", stream, fill)
 
     # Streams and events.

@@ -4,7 +4,5 @@ ptx.py           reads the text
 kernel.py        turns a function into steps, and launches them
 instructions.h   what each instruction does; types.h has the types of their operands
 machine.cpp      the order of warps and lanes; the checks of addresses, races and barriers
-counters.h       what accesses cost the memory; costs.py says what instructions cost
-sample.h         a few blocks that stand for a large launch
 compiler.py      builds the C++
 """

@@ -11,7 +11,7 @@ from ctypes import c_uint64
 
 import numpy as np
 
-from mock_cuda.interpreter import costs, ptx
+from mock_cuda.interpreter import ptx
 from mock_cuda.interpreter.compiler import UnknownInstruction
 
 LOCAL_WINDOW, CONSTANT_WINDOW, MOST_LOCAL = 2 << 48, 3 << 48, 16 << 10
@@ -24,17 +24,12 @@ OPERANDS = 16
 STEP = np.dtype(
     [
         ("run", "u8"),
-        *((name, "i4") for name in ("kind", "guard", "negated", "target", "results", "issue", "latency")),
+        *((name, "i4") for name in ("kind", "guard", "negated", "target")),
         ("operands", "i4", OPERANDS),
     ],
     align=True,
 )
-ARRAY = np.dtype([("start", "u8"), ("size", "u8"), ("noise", "u8"), ("sectors", "u8", 2)])
-NOISE_BYTES = 1 << 20
-COUNTERS = (
-    "instructions", "products", "loaded", "stored",
-    "requests", "widths", "lines", "sectors", "ideal_sectors", "wavefronts", "ideal_wavefronts",
-)  # fmt: skip
+COUNTERS = ("instructions", "products")
 FAULTS = (
     None,
     "the address {:#x} is misaligned",
@@ -50,12 +45,8 @@ class Launch(ctypes.Structure):
         ("shape", c_uint64 * 6),
         *((name, c_uint64) for name in ("start", "size", "bytes", "usable", "constants")),
         *((name, c_uint64) for name in ("constant_size", "shared_size", "local_size", *COUNTERS)),
-        *((name, c_uint64) for name in ("runs", "sample", "fault", "address", "thread", "step")),
+        *((name, c_uint64) for name in ("fault", "address", "thread", "step")),
     )
-
-
-class Sample(ctypes.Structure):
-    _fields_ = tuple((name, c_uint64) for name in ("blocks", "count", "arrays", "miss", "cycles", "passed_on"))
 
 
 class KernelFault(Exception):
@@ -73,7 +64,7 @@ class Kernel:
         self._values = [UNSET] * len(SPECIAL)
         self._sizes = {"shared": 0, "local": 0, "const": 0}
         self._constants, self._dynamic = bytearray(), []
-        self._lines, self._labels, self._opcodes, self._costs = [], {}, [], []
+        self._lines, self._labels, self._opcodes = [], {}, []
         self.parameters = [
             (self._declare(one._replace(space="const"), one.name), one.size) for one in function.parameters
         ]
@@ -85,18 +76,15 @@ class Kernel:
         for number in self._dynamic:
             self._values[number] = self.static
         self._steps = self._link(compiler.addresses(filter(None, self._opcodes)))
-        self._sorts = np.array([cost.sorts for cost in self._costs])
         self._values = np.array(self._values, np.uint64)
 
-    def run(self, memory, shape, dynamic, arguments, sample=None):
-        """Run a grid of this `shape`, or a `Sample` of it. Return the `COUNTERS` and the `costs.SORTS` by name."""
+    def run(self, memory, shape, dynamic, arguments):
+        """Run a grid of this `shape`. Return the `COUNTERS` by name."""
         constants = np.array(self._constants, np.uint8)
         for (offset, size), value in zip(self.parameters, arguments, strict=True):
             constants[offset : offset + size] = np.frombuffer(value, np.uint8)
         sizes = len(constants), self.static + dynamic, self._sizes["local"]
         launch = Launch(shape, memory.start, memory.size, memory.bytes, memory.usable, constants.ctypes.data, *sizes)
-        runs = np.zeros(len(self._steps), np.int64)
-        launch.runs, launch.sample = runs.ctypes.data, ctypes.addressof(sample) if sample else 0
         threads = shape[3] * shape[4] * shape[5]
         registers = np.empty((-(-threads // 32), len(self._values), 32), np.uint64)
         arrays = (array.ctypes for array in (self._steps, registers, self._values))
@@ -104,8 +92,7 @@ class Kernel:
         if launch.fault:
             what, text = FAULTS[launch.fault].format(launch.address), self._lines[launch.step][-1]
             raise KernelFault(f"{self.name}, launched as {shape}, thread {launch.thread}, in `{text}`: {what}")
-        by_sort = dict(zip(costs.SORTS, (runs @ self._sorts).tolist(), strict=True))
-        return {name: getattr(launch, name) for name in COUNTERS} | by_sort
+        return {name: getattr(launch, name) for name in COUNTERS}
 
     def _register(self, name):
         """Return the number of a register, a constant or a variable."""
@@ -187,15 +174,14 @@ class Kernel:
             target = operands[-1] if operands and ".aligned" not in opcode else self._register("-1")
         operands += [self._register("0")] * (OPERANDS - len(operands))
         self._opcodes.append(opcode if kind in (PLAIN, COLLECTIVE) else None)
-        self._costs.append(costs.cost_of(instruction))
         self._lines.append((kind, guard, instruction.negated, target, operands, instruction.text))
 
     def _link(self, addresses):
         steps = []
-        for opcode, line, cost in zip(self._opcodes, self._lines, self._costs, strict=True):
+        for opcode, line in zip(self._opcodes, self._lines, strict=True):
             kind, guard, negated, to, operands, _ = line
             target = self._labels[to] if kind == BRANCH else to
-            steps.append((addresses.get(opcode, 0), kind, guard, negated, target, *cost[:3], operands))
+            steps.append((addresses.get(opcode, 0), kind, guard, negated, target, operands))
         return np.array(steps, STEP)
 
 

@@ -4,7 +4,6 @@
 // branches meet again. Blocks run last to first, and shared memory starts as NaN: a kernel may rely on neither.
 
 #include "machine.h"
-#include "sample.h"
 
 #include <string.h>
 
@@ -16,7 +15,6 @@ struct Step {
     Kind kind;
     int guard, negated;  // the register of its predicate, or -1
     int target;          // of a branch; for collectives and warp barriers, the register with the mask of members
-    Cost cost;
     int operands[16];
 };
 
@@ -41,8 +39,6 @@ static int warp;  // the one that runs
 static u64 now, last_barrier;
 alignas(16) static u8 shared[MOST_SHARED], local[MOST_THREADS][MOST_LOCAL];
 static Use writes[MOST_SHARED], reads[MOST_SHARED];
-static Clock clocks[MOST_THREADS / WARP];
-static Cache cache;
 
 static int lowest(u32 lanes) { return __builtin_ctz(lanes); }
 
@@ -78,36 +74,18 @@ static bool note_use(u64 offset, u32 size, int thread, Access access) {
 
 static bool is_within(u64 offset, u32 size, u64 length) { return offset < length && size <= length - offset; }
 
-static void count_access(const u64 *addresses, u32 lanes, u32 size, Access access) {
-    const u64 first = addresses[lowest(lanes)];
-    if (first - SHARED_WINDOW < launch->shared_size)
-        count_shared(*launch, addresses, lanes, size);
-    if (first - launch->start >= launch->size)
-        return;
-    count_global(*launch, addresses, lanes, size);
-    if (launch->sample)
-        cache.access(*launch->sample, clocks[warp], addresses, lanes, access);
-}
-
 extern "C" bool resolve(u64 *addresses, u32 lanes, u32 size, Access access) {
-    if (lanes)
-        count_access(addresses, lanes, size, access);
     for (; lanes; lanes &= lanes - 1) {
         const int lane = lowest(lanes), thread = warp * WARP + lane;
         const u64 address = addresses[lane], global = address - launch->start;
         u8 *found;
         if (address & (size - 1))
             return fail(Fault::misaligned, lane, address);
-        if (launch->sample && is_within(global, size, launch->size)) {
-            u8 *const noise = access == Access::read ? array_at(*launch->sample, address).noise : nullptr;
-            found = noise ? noise + global % NOISE_BYTES : launch->bytes + global;
-        } else if (is_within(global, size, launch->size) && launch->usable[global] &&
-                   launch->usable[global + size - 1]) {
+        if (is_within(global, size, launch->size) && launch->usable[global] && launch->usable[global + size - 1]) {
             found = launch->bytes + global;
-            (access == Access::read ? launch->loaded : launch->stored) += size;
         } else if (is_within(address - SHARED_WINDOW, size, launch->shared_size)) {
             found = shared + (address - SHARED_WINDOW);
-            if (!launch->sample && !note_use(address - SHARED_WINDOW, size, thread, access))
+            if (!note_use(address - SHARED_WINDOW, size, thread, access))
                 return fail(Fault::race, lane, address - SHARED_WINDOW);
         } else if (is_within(address - LOCAL_WINDOW, size, launch->local_size)) {
             found = local[thread] + (address - LOCAL_WINDOW);
@@ -142,11 +120,6 @@ static void run_together(const Step *steps, Register *registers, u32 lanes, int 
         const Step &step = steps[launch->step = at++];
         const u32 active = guarded(step, registers, lanes);
         ++launch->instructions;
-        ++launch->runs[at - 1];
-        if (launch->sample && !step.run) {
-            clocks[warp].run(step.cost, step.operands, step.guard, 0);
-            clocks[warp].branch();
-        }
         if (!active)
             continue;
         switch (step.kind) {
@@ -163,8 +136,6 @@ static void run_together(const Step *steps, Register *registers, u32 lanes, int 
             [[fallthrough]];
         case Kind::plain:
             step.run({registers, step.operands, active, launch});
-            if (launch->sample)
-                clocks[warp].run(step.cost, step.operands, step.guard, launch->sample->miss);
             break;
         case Kind::branch:
             if (active != lanes) {
@@ -223,17 +194,6 @@ static void set_position(Register *xyz, int lane, u64 number, const u64 *shape) 
         xyz[axis][lane] = number % shape[axis];
 }
 
-// Let the clocks of a block's warps wait for the slowest at a barrier, and return its time.
-static u64 meet(int used) {
-    constexpr u64 BARRIER = 20;  // cycles
-    u64 slowest = 0;
-    for (int one = 0; one < used; ++one)
-        slowest = std::max(slowest, clocks[one].branch());
-    for (int one = 0; one < used; ++one)
-        clocks[one].branched = clocks[one].issued = slowest + BARRIER;
-    return slowest;
-}
-
 // Run a kernel whose registers start with these `values`. `file` has space for those of all warps.
 extern "C" void run(Launch *given, const Step *steps, Register *file, const u64 *values, u64 count) {
     launch = given;
@@ -252,17 +212,11 @@ extern "C" void run(Launch *given, const Step *steps, Register *file, const u64 
             }
         }
     }
-    Sample *const sample = launch->sample;
-    if (sample)
-        cache = {};
-    for (u64 left = sample ? sample->count : launch->grid[0] * launch->grid[1] * launch->grid[2]; left--;) {
-        const u64 block = sample ? sample->blocks[left] : left;
+    for (u64 block = launch->grid[0] * launch->grid[1] * launch->grid[2]; block--;) {
         memset(shared, 0xff, launch->shared_size);
         for (warp = 0; warp < used; ++warp) {
             const int lanes = threads - warp * WARP;
             warps[warp] = {lanes >= WARP ? ALL_LANES : (1u << lanes) - 1};
-            if (sample)
-                clocks[warp] = {std::vector<u64>(count)};
             for (int lane = 0; lane < WARP; ++lane)
                 set_position(file + warp * count + CTAID, lane, block, launch->grid);
         }
@@ -273,8 +227,6 @@ extern "C" void run(Launch *given, const Step *steps, Register *file, const u64 
                 if (launch->fault != Fault::none)
                     return;
             }
-            if (const u64 cycles = sample ? meet(used) : 0; cycles && !alive)
-                sample->cycles += cycles;
         }
     }
 }

@@ -24,10 +24,7 @@ struct Launch {
     u8 *usable;       // for each address, whether it belongs to an array
     u8 *constants;    // the kernel's arguments, then its tables
     u64 constant_size, shared_size, local_size;
-    u64 instructions, products, loaded, stored;  // counted: instructions of warps, mma among them, global bytes
-    u64 requests, widths, lines, sectors, ideal_sectors, wavefronts, ideal_wavefronts;  // see counters.h
-    u64 *runs;              // for each step, how often a warp has come to it
-    struct Sample *sample;  // null if all blocks run; see sample.h
+    u64 instructions, products;  // counted: instructions of warps, and mma among them
     Fault fault;
     u64 address, thread, step;  // of the fault
 };
