@@ -78,7 +78,7 @@ test-all:  ## all steps of tests/whole/steps.tsv that have not yet passed on the
 	@$(PYTHON) tests/whole/whole.py $(PART)
 
 # test-SUITE: ## the tests with one marker, such as test-jobs or test-torch; setup.cfg lists them
-$(SUITES): test-%:
+$(filter-out test-gpu,$(SUITES)): test-%:
 	@$(MAKE) --silent VENV=$(VENV) $(VENV)/installed-$(EXTRA)
 	$(INSTALL_PROGRAM)
 	$(strip $(PYTEST) --suite=$* --numprocesses $(WORKERS) --dist worksteal $(ARGS))
@@ -227,8 +227,18 @@ bench: $(VENV)/installed  ## renew this processor's columns in docs/explanation/
 	$(if $(filter x86_64,$(MACHINE)),@$(MAKE) --silent MPI=intel VENV=.venv-intel .venv-intel/installed)
 	$(BIN)/python benchmarks/performance.py $(ARGS)
 
-gpu-check:  ## all that only a GPU can tell, with PYTHON=python3 as it is; writes its results into docs/guides/train-on-gpus.md
-	$(PYTHON) benchmarks/gpu_check $(ARGS)
+# These take the newest packages, since CuPy and PyTorch must fit the machine's driver. VENV=FOLDER names an environment
+# that has them already, WHEELS=FOLDER installs without a network, and CUDA=cuda12 is for CUDA 12.
+CUDA ?= cuda
+test-gpu gpu-check: VENV = .venv-gpu
+test-gpu:  ## the tests that need a real GPU, in 8 minutes on 16 cores
+	@$(MAKE) --silent VENV=$(VENV) $(VENV)/installed-gpu
+	$(PYTEST) tests/gpu --suite=gpu --numprocesses logical --maxprocesses 16 --maxschedchunk 1 $(GPU_REPORT) $(ARGS)
+
+GPU_REPORT := --junitxml build/test-gpu.xml -o junit_family=xunit1
+gpu-check:  ## `make test-gpu`, then times beside PyTorch; renews docs/explanation/gpu-results.md; ARGS=steps does one part
+	@$(MAKE) --silent VENV=$(VENV) $(if $(ARGS),$(VENV)/installed-gpu,test-gpu)
+	$(BIN)/python benchmarks/gpu_check $(ARGS)
 
 clean:  ## remove the environments and what tools left behind
 	rm -rf .venv .venv-* build dist kernels/*.so *.egg-info .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis
@@ -243,6 +253,11 @@ $(BIN)/python:
 
 $(VENV)/installed: $(PACKAGE) | $(BIN)/python
 	$(PIP_INSTALL) --editable '.[$(WHEEL)plot,tables,images,arrays,hub]'
+	$(SETTINGS_OF_$(MPI))
+	@touch $@
+
+$(VENV)/installed-gpu: $(PACKAGE) | $(BIN)/python
+	$(PIP_INSTALL) $(WHEELS:%=--no-index --find-links %) --editable '.[$(WHEEL)$(CUDA),test-gpu]'
 	$(SETTINGS_OF_$(MPI))
 	@touch $@
 

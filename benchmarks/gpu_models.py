@@ -38,9 +38,10 @@ CONFIGS = {
     "resnet50": {"model_type": "resnet", "architectures": ["ResNetForImageClassification"], "num_labels": 1000},
     "qwen3": QWEN3,
 }
-IMAGES = {"resnet20": (128, 32, 32, 3), "resnet50": (256, 224, 224, 3), "tiny": (2, 4, 4, 3)}
+IMAGES = {"resnet20": (128, 32, 32, 3), "resnet50": (256, 224, 224, 3)}
 TEXTS = {"gpt2": (16, 1024), "lstm": (64, 100), "gru": (64, 100), "qwen3": (4, 1024)}
 WORDS = 10_000
+LORA = 8  # the adapters' rank
 
 
 class OneBatch:
@@ -61,8 +62,8 @@ def write_files(name: str, parent: Path) -> Path:
 
 
 def trainer_for(name: str, folder: Path, device: Device, graphs: bool) -> mpitrain.Trainer:
-    """Return the trainer of a step of `TITLES`, or of "tiny", which is for tests. `folder` is from `write_files`."""
-    world, batch = reach_devices(SoloWorld(), device), _batch_for(name)
+    """Return the trainer of a step of `TITLES`. `folder` is from `write_files`."""
+    world, batch = reach_devices(SoloWorld(), device), batch_for(name)
     options: dict[str, Any] = {"device": device, "precision": "bf16", "graphs": graphs, "lr": 1e-3, "clip": 1.0}
     options |= {"global_batch": len(batch.targets), "epochs": 1 << 20}
     return mpitrain.Trainer(world, _model_for(name, folder), CLASSES, OneBatch(batch), AdamW, **options)
@@ -70,17 +71,16 @@ def trainer_for(name: str, folder: Path, device: Device, graphs: bool) -> mpitra
 
 def _model_for(name: str, folder: Path) -> nn.Layer:
     if name in CONFIGS:
-        changes: dict[str, Any] = {"gpt2": {"dropout": 0.0}, "qwen3": {"dropout": 0.0, "lora": 8}}.get(name, {})
+        changes: dict[str, Any] = {"gpt2": {"dropout": 0.0}, "qwen3": {"dropout": 0.0, "lora": LORA}}.get(name, {})
         return pretrained(folder / "model", **changes)
-    if name == "tiny":
-        return nn.Sequential(nn.Flatten(), nn.Linear(48, 10))
     if name == "resnet20":
         return resnet(20, IMAGES[name][1:], 10)
     recurrent = nn.LSTM if name == "lstm" else nn.GRU
     return nn.Sequential(nn.Embedding(WORDS, 512), recurrent(512, 512), nn.Linear(512, WORDS))
 
 
-def _batch_for(name: str) -> Batch:
+def batch_for(name: str) -> Batch:
+    """Return the batch of a step of `TITLES`."""
     generator = np.random.default_rng(0)
     if name in IMAGES:
         return Batch(generator.standard_normal(IMAGES[name], np.float32), generator.integers(10, size=IMAGES[name][0]))

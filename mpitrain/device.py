@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.base.array import WITH_TF32, Array
+from mpitrain.base.array import Array
 from mpitrain.errors import UsageError
 
 NAMES = ("cpu", "cuda", "emulated")
@@ -50,12 +50,10 @@ class Device:
         if not self.on_host:
             self.xp.cuda.Device(self.index).synchronize()
 
-    def allow_tf32(self) -> None:
-        """From now on our layers multiply float32 matrices by tensor cores, their operands rounded to 10 bits
-        behind the point, sums in float32. UsageError on a device that has none."""
+    def check_tf32(self) -> None:
+        """Raise `UsageError` unless this device has tensor cores that multiply in TF32."""
         if self.name != "cuda" or int(self.xp.cuda.Device(self.index).compute_capability) < TF32:
             raise UsageError(f"precision tf32 needs tensor cores of compute capability 8.0 or later, {self} has none")
-        WITH_TF32.add(self.index)
 
     def __str__(self) -> str:
         """Its name, for people."""

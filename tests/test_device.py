@@ -126,6 +126,6 @@ def test_two_ranks_on_one_gpu(monkeypatch):
 
 @pytest.mark.parametrize("name", ["cpu", "emulated"])
 def test_tensor_cores_are_a_gpus(name):
-    assert refused(find(name).allow_tf32) == (
+    assert refused(find(name).check_tf32) == (
         f"precision tf32 needs tensor cores of compute capability 8.0 or later, {name} has none"
     )

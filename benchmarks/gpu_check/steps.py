@@ -1,152 +1,137 @@
-"""Seconds of a training step beside PyTorch's on the same device, if it is there.
+"""The steps of gpu_models.py beside PyTorch's: python steps.py SIDE NAME FOLDER is the process for one of each side.
 
-Ours is the trainer's own step, which reads the loss, too. gpt-small computes in bfloat16 with float32 masters, PyTorch
-under autocast; resnet20 in float32 on both sides, without TF32. PyTorch has its fused optimisers and fused attention;
-it is not compiled, which would take longer than all else.
+All processes first build their models, and PyTorch compiles. Then one after the other has the machine to itself.
 """
 
-from collections.abc import Callable, Iterator
-from functools import partial
-from typing import Any, NamedTuple
+import json
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from importlib.util import find_spec
+from pathlib import Path
 
-import numpy as np
-from machine import scale
-from parity import dtype_of
-from results import FAILED, SKIPPED, Row, fault
+sys.path.append(str(Path(__file__).parents[1]))
+
+from gpu_models import TITLES, trainer_for, write_files
 from timing import seconds_per_call
 
-from mpitrain.data import Images
-from mpitrain.data.text.windows import Memory, Text
-from mpitrain.device import Device
-from mpitrain.engines.devices.transport import reach_devices
-from mpitrain.engines.solo import SoloWorld
-from mpitrain.models import CLASSES, NEXT_BYTE
-from mpitrain.models.gpt import gpt
-from mpitrain.models.recipe import SIZES, Size
-from mpitrain.models.resnet import resnet
-from mpitrain.optim import SGD, AdamW
-from mpitrain.training.trainer import Trainer
+from mpitrain.device import find
+from mpitrain.errors import UsageError
 
-GPT = {"full": (SIZES["small"], 8), "tiny": (Size(layers=1, width=16, heads=2, sequence=8), 2)}
-RESNET = {"full": (20, (128, 32, 32, 3)), "tiny": (8, (4, 8, 8, 3))}  # depth, shape of a batch
-KINDS = 10  # of images
+LARGEST = 12  # kernels that are printed
+PROFILED_STEPS = 2
 
 
-class Rival(NamedTuple):
-    """`ours(device)` gives a training; `theirs()` gives a step of PyTorch's."""
+def lines(names: Sequence[str]) -> Iterator[str]:
+    """Yield the lines of the table for the steps of these names."""
+    sides = ("ours", "torch") if find_spec("torch") else ("ours",)
+    times: dict[str, dict[str, float]] = {name: {} for name in names}
+    with tempfile.TemporaryDirectory() as parent, ExitStack() as stack:
 
-    name: str
-    ours: Callable[[Device], Trainer]
-    theirs: Callable[[], Callable[[], Any]]
+        def start(name: str) -> list[subprocess.Popen[str]]:
+            folder = write_files(name, Path(parent))
+            commands = ([sys.executable, __file__, side, name, str(folder)] for side in sides)
+            return [subprocess.Popen(one, text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE) for one in commands]
 
-
-def rows(device: Device) -> Iterator[Row]:
-    """Our step, and its ratio to PyTorch's."""
-    for rival in RIVALS:
-        try:
-            trainer = rival.ours(device)
-            first, *_, last = (trainer.step().loss for _ in range(4))
-        except Exception as error:
-            yield Row("step", rival.name, fault(error), FAILED)
-            continue
-        if not last < first:
-            yield Row("step", rival.name, f"the loss goes from {first:.3f} to {last:.3f}", FAILED)
-            continue
-        if device.name != "cuda":
-            yield Row("step", rival.name, f"loss {first:.3f}, then {last:.3f}")
-            continue
-        seconds = seconds_per_call(device.xp.cuda, trainer.step)
-        trainer.close()
-        del trainer
-        device.xp.get_default_memory_pool().free_all_blocks()
-        yield Row("step", rival.name, f"{seconds * 1e3:.2f} ms")
-        yield _beside(rival, seconds)
+        with ThreadPoolExecutor(len(names)) as pool:
+            started = dict(zip(names, pool.map(start, names), strict=True))
+        workers = [(name, stack.enter_context(worker)) for name in names for worker in started[name]]
+        for _, worker in workers:
+            assert worker.stdout is not None
+            worker.stdout.readline()
+        for name, worker in workers:
+            out, _ = worker.communicate("your turn\n")
+            times[name].update(map(json.loads, out.splitlines()))
+    yield "| step, in ms | ours | with `--graphs` | eager PyTorch | compiled | beside eager | beside compiled |"
+    yield "| --- |" + " ---: |" * 6
+    for name, found in times.items():
+        if missing := {"plain", "graphs", *(("eager", "compiled") if "torch" in sides else ())} - set(found):
+            raise UsageError(f"{name}: no time for {', '.join(sorted(missing))}; the error is printed above")
+        yield _row(TITLES[name], found)
 
 
-def _beside(rival: Rival, seconds: float) -> Row:
-    name = f"{rival.name}, PyTorch"
-    try:
-        import torch
-    except ImportError:
-        return Row("step", name, "not there", SKIPPED)
-    if not torch.cuda.is_available():
-        return Row("step", name, f"{torch.__version__} sees no GPU", SKIPPED)
-    theirs = seconds_per_call(_TorchCuda(), rival.theirs())
-    return Row("step", name, f"{theirs * 1e3:.2f} ms with {torch.__version__}: ours takes {seconds / theirs:.2f} of it")
+def _row(title: str, times: dict[str, float]) -> str:
+    """Return a line of the table. Its ratios are of each side's faster way."""
+    ours = [times["plain"], times["graphs"]]
+    cells = [f"{one:.1f}" for one in ours]
+    if "eager" in times:
+        theirs = [times["eager"], min(times["compiled"], times.get("compiled, in a graph", float("inf")))]
+        cells += [*(f"{one:.1f}" for one in theirs), *(f"{one / min(ours):.2f}" for one in theirs)]
+    return "| " + " | ".join([title, *cells, *[""] * (6 - len(cells))]) + " |"
 
 
-class _TorchCuda:
-    """PyTorch's events in CuPy's words."""
-
-    def Event(self) -> Any:
-        import torch
-
-        return torch.cuda.Event(enable_timing=True)
-
-    def get_elapsed_time(self, start: Any, end: Any) -> float:
-        return float(start.elapsed_time(end))
+def wait_for_turn() -> None:
+    """Tell the parent that this process is ready, and wait until it may use the machine."""
+    print(flush=True)
+    input()
 
 
-def _trainer(device: Device, *what: Any, batch: int, **options: Any) -> Trainer:
-    world = reach_devices(SoloWorld(), device)
-    return Trainer(world, *what, global_batch=batch, epochs=1 << 20, device=device, **options)
+def report_time(
+    name: str, way: str, step: Callable[[], object], wait: Callable[[], object], nbytes: Callable[[], int]
+) -> None:
+    """Time a step. Give the result to the parent, and print it with the GPU's memory that the way has taken."""
+    milliseconds = 1e3 * seconds_per_call(step, wait)
+    print(json.dumps([way, milliseconds]), flush=True)
+    print(f"{name}, {way}: {milliseconds:.2f} ms, {nbytes() / 1e9:.1f} GB", file=sys.stderr, flush=True)
 
 
-def _our_gpt(device: Device) -> Trainer:
-    size, batch = GPT[scale(device)]
-    text = Text("text", Memory(b"All work and no play. " * batch * size.sequence), size.sequence, size.sequence)
-    optimiser = partial(AdamW, weight_decay=0.1)
-    precision = "fp32" if dtype_of("bfloat16") is None else "bf16"
-    return _trainer(device, gpt(size), NEXT_BYTE, text, optimiser, batch=batch, lr=1e-3, precision=precision)
+def print_kernels(name: str, way: str, step: Callable[[], object], wait: Callable[[], object]) -> None:
+    """Print the kernels that take longest. PyTorch's profiler also sees CuPy's. It slows all later launches."""
+    from torch import profiler
+
+    with profiler.profile(activities=[profiler.ProfilerActivity.CUDA]) as profile:
+        for _ in range(PROFILED_STEPS):
+            step()
+        wait()
+    kernels = [(one.device_time_total / 1e3, one.count, one.key) for one in profile.key_averages()]
+    kernels = sorted((one for one in kernels if one[0]), reverse=True)
+    total = (sum(one[0] for one in kernels), sum(one[1] for one in kernels), f"all kernels of {name}, {way}")
+    for milliseconds, count, kernel in (total, *kernels[:LARGEST]):
+        line = f"{milliseconds / PROFILED_STEPS:10.2f} ms {count // PROFILED_STEPS:5} x {kernel[:100]}"
+        print(line, file=sys.stderr, flush=True)
 
 
-def _their_gpt() -> Callable[[], Any]:
+def time_ours(name: str, folder: Path) -> None:
+    """Time our step without and with graphs."""
+    device = find("cuda")
+    plain, graphed = (trainer_for(name, folder, device, graphs) for graphs in (False, True))
+    profiles = find_spec("torch") is not None
+    if profiles:
+        import torch  # noqa: F401  (while others wait, too)
+    wait_for_turn()
+    print(f"{name}, ours: the first loss is {plain.step().loss:.3f}", file=sys.stderr)
+    pool = device.xp.get_default_memory_pool()
+    report_time(name, "plain", plain.step, device.synchronize, pool.total_bytes)
+    report_time(name, "graphs", graphed.step, device.synchronize, lambda: graphed.passes.graphs._pool.total_bytes())
+    if profiles:
+        print_kernels(name, "plain", plain.step, device.synchronize)
+
+
+def time_torch(name: str, folder: Path) -> None:
+    """Time PyTorch's step: eager, compiled, and compiled in one CUDA graph with its optimiser."""
     import torch
-    from torch_models import GPT as Network
+    from torch_steps import steps_for
 
-    size, batch = GPT["full"]
-    network = Network(256, size.layers, size.width, size.heads, size.sequence).cuda()
-    for parameter in network.parameters():
-        torch.nn.init.normal_(parameter, std=0.02)
-    optimiser = torch.optim.AdamW(network.parameters(), lr=1e-3, weight_decay=0.1, fused=True)
-    ids = torch.randint(0, 256, (batch, size.sequence + 1), device="cuda")
-    return partial(_torch_step, network, optimiser, ids[:, :-1], ids[:, 1:], True)
-
-
-def _our_resnet(device: Device) -> Trainer:
-    depth, shape = RESNET[scale(device)]
-    generator = np.random.default_rng(0)
-    images, labels = generator.standard_normal(shape).astype(np.float32), generator.integers(0, KINDS, shape[0])
-    samples = Images("images", KINDS, images, labels, images, labels)
-    optimiser = partial(SGD, momentum=0.9, weight_decay=1e-4)
-    return _trainer(device, resnet(depth, shape[1:], KINDS), CLASSES, samples, optimiser, batch=shape[0], lr=0.01)
-
-
-def _their_resnet() -> Callable[[], Any]:
-    import torch
-    from torch_models import ResNet
-
-    torch.backends.cudnn.benchmark, torch.backends.cudnn.allow_tf32 = True, False
-    depth, (batch, height, width, colours) = RESNET["full"]
-    network = ResNet(depth, colours, KINDS).cuda().to(memory_format=torch.channels_last)
-    optimiser = torch.optim.SGD(network.parameters(), lr=0.01, momentum=0.9, weight_decay=1e-4, fused=True)
-    images = torch.randn(batch, colours, height, width, device="cuda").contiguous(memory_format=torch.channels_last)
-    labels = torch.randint(0, KINDS, (batch,), device="cuda")
-    return partial(_torch_step, network, optimiser, images, labels, False)
+    eager, compiled = steps_for(name, folder, "cuda")
+    with torch.cuda.stream(stream := torch.cuda.Stream()):  # the default stream cannot be captured
+        torch.cuda.synchronize()
+        first_loss, *_ = (compiled().item() for _ in range(2))
+        torch.cuda.empty_cache()
+        wait_for_turn()
+        print(f"{name}, PyTorch: the first loss is {first_loss:.3f}", file=sys.stderr)
+        for way, step in (("eager", eager), ("compiled", compiled)):
+            step()
+            torch.cuda.reset_peak_memory_stats()
+            report_time(name, way, step, torch.cuda.synchronize, torch.cuda.max_memory_allocated)
+        with torch.cuda.graph(graph := torch.cuda.CUDAGraph(), stream=stream):
+            compiled()
+        report_time(name, "compiled, in a graph", graph.replay, torch.cuda.synchronize, torch.cuda.max_memory_allocated)
+        for way, step in (("eager", eager), ("compiled", compiled)):
+            print_kernels(name, way, step, torch.cuda.synchronize)
 
 
-def _torch_step(network: Any, optimiser: Any, inputs: Any, targets: Any, half: bool) -> None:
-    import torch
-
-    with torch.autocast("cuda", torch.bfloat16, enabled=half):
-        output = network(inputs)
-        loss = torch.nn.functional.cross_entropy(output.flatten(0, -2), targets.flatten())
-    optimiser.zero_grad(set_to_none=True)
-    loss.backward()
-    optimiser.step()
-
-
-RIVALS = (
-    Rival("gpt-small, 8 x 1024 bytes, bf16", _our_gpt, _their_gpt),
-    Rival("resnet20, 128 images, fp32", _our_resnet, _their_resnet),
-)
+if __name__ == "__main__":
+    {"ours": time_ours, "torch": time_torch}[sys.argv[1]](sys.argv[2], Path(sys.argv[3]))

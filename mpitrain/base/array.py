@@ -13,9 +13,6 @@ Array = Any
 # Device types of the DLPack standard whose memory the host can address.
 DLPACK_HOST = (1, 3)  # kDLCPU, kDLCUDAHost
 
-WITH_TF32: set[int] = set()
-"""The GPUs whose float32 arrays may be multiplied in TF32: see `Device.allow_tf32`."""
-
 _NAMESPACES: dict[type, ModuleType] = {np.ndarray: np}
 
 

@@ -13,7 +13,16 @@ from typing import TYPE_CHECKING, NoReturn
 from mpitrain.base.messages.escaping import escaped_output
 from mpitrain.base.process.garbage_collection import collector_paused
 from mpitrain.cli.parser import NAMES, RANK_OPTION, command_of, parser, say
-from mpitrain.errors import CollectiveMismatch, Deadlock, Diverged, RankFailed, ScheduleError, UsageError, WrongBits
+from mpitrain.errors import (
+    CollectiveMismatch,
+    Deadlock,
+    Diverged,
+    RankFailed,
+    ScheduleError,
+    UsageError,
+    WrongBits,
+    refusal_if_gpu_is_full,
+)
 from mpitrain.launch.arguments import as_typed
 from mpitrain.launch.environment import HEAD_START, environment_rank, forget_launcher, is_started_by_script
 
@@ -163,7 +172,11 @@ def _exit_on_errors() -> Iterator[None]:
         _fail(error)
     except (CollectiveMismatch, Diverged, Deadlock, RankFailed, WrongBits) as error:
         _fail(error, 1)
-    except MemoryError as error:
+    except (MemoryError, RuntimeError) as error:
+        if refusal := refusal_if_gpu_is_full(error):
+            _fail(refusal)
+        if not isinstance(error, MemoryError):
+            raise
         why = f" ({error})" if str(error) else ""
         _fail(UsageError(f"out of memory{why}; use a smaller --batch or more --microbatches, or fewer ranks on a node"))
     except KeyboardInterrupt as error:

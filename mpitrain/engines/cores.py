@@ -102,7 +102,7 @@ def _blas_pools() -> list[dict[str, Any]]:
 
 def _blas_libraries() -> Any:
     """Return threadpoolctl's controller of the BLAS libraries that are loaded now."""
-    from threadpoolctl import ThreadpoolController  # here, since benchmarks/gpu_check trains with NumPy alone
+    from threadpoolctl import ThreadpoolController
 
     class Controller(ThreadpoolController):
         def _make_controller_from_path(self, filepath: str) -> None:

@@ -22,10 +22,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.base.array import WITH_TF32, Array, namespace
+from mpitrain.base.array import Array, namespace
 from mpitrain.base.memory import empty
 from mpitrain.base.native import load_cublas
+from mpitrain.errors import GPUFull
 from mpitrain.ops.launch import PACK, type_name
+from mpitrain.ops.product_precision import takes_tf32
 
 TYPES = {"float32": 0, "float64": 1, "float16": 2, "bfloat16": 14, "complex64": 4, "complex128": 5}
 """cudaDataType."""
@@ -34,6 +36,7 @@ IN_FLOAT32, IN_FLOAT64, IN_TF32 = 68, 70, 77
 """cublasComputeType_t."""
 
 ANY_ALGORITHM = -1
+ALLOC_FAILED = 3  # cublasStatus_t
 SUMS_STAY_WIDE = 16  # cublasMath_t: partial sums of half types are not rounded
 WORKSPACE = 32 << 20  # bytes, as NVIDIA recommends for Hopper
 LONG_ROW = 1000  # numbers; for shorter rows, a second launch would cost more than it saves
@@ -258,7 +261,7 @@ class Handle:
         """Set c = scale a b, or add that to c."""
         self._follow_stream()
         compute, (of_a, of_b, of_c), (in_a, in_b, in_c) = gemm.compute, gemm.layouts, gemm.offsets
-        if WITH_TF32 and a.itemsize == 4 and c.device.id in WITH_TF32:
+        if a.itemsize == 4 and takes_tf32():
             compute = IN_TF32
         self._call(
             "cublasGemmStridedBatchedEx", self._handle, *gemm.front, _factor(scale, compute),
@@ -279,4 +282,5 @@ class Handle:
 
     def _call(self, name: str, *arguments: Any) -> None:
         if status := getattr(self._library, name)(*arguments):
-            raise RuntimeError(f"{name}: {self._library.cublasGetStatusString(status).decode()}")
+            kind = GPUFull if status == ALLOC_FAILED else RuntimeError
+            raise kind(f"{name}: {self._library.cublasGetStatusString(status).decode()}")

@@ -1,6 +1,7 @@
-"""Which products are computed on 16-bit integers: the large ones, inside `with Products("int16")`.
+"""How products of float32 are computed: by the precision of the innermost `with Products(precision)`.
 
-A product is large by its shape alone.
+With "int16", large products on a CPU take 16-bit integers; a product is large by its shape alone. With "tf32", those on
+a GPU take tensor cores, which round the factors to 10 bits behind the point.
 """
 
 import math
@@ -33,15 +34,17 @@ def lack_of_integers() -> str:
 
 
 class Products:
-    """A context in which large products on the CPU are computed as a `precision` asks.
+    """A context in which products of float32 are computed as a `precision` asks.
 
     Attributes:
-        on_integers: Whether they are computed on integers.
+        on_integers: Whether large ones on the CPU are computed on integers.
+        in_tf32: Whether those on a GPU are computed in TF32.
         has_had_any: Whether the compiled kernel has computed one on integers.
     """
 
     def __init__(self, precision: str):
         self.on_integers = precision == "int16" and not lack_of_integers()
+        self.in_tf32 = precision == "tf32"
         self.has_had_any = False
         self._tokens: list[Token[Products | None]] = []
 
@@ -60,6 +63,11 @@ def enough_samples(precision: str, usual: int) -> int:
 def takes_integers(rows: int, depth: int, columns: int) -> bool:
     """Return whether a product of this shape is to be computed on integers now."""
     return min(rows, depth, columns) >= LEAST_SIDE and (products := _CURRENT.get()) is not None and products.on_integers
+
+
+def takes_tf32() -> bool:
+    """Return whether a product of float32 on a GPU is to be computed in TF32 now."""
+    return (products := _CURRENT.get()) is not None and products.in_tf32
 
 
 def stacked_product(

@@ -2,6 +2,7 @@
 
 import gc
 import weakref
+from contextlib import suppress
 
 import ml_dtypes
 import numpy as np
@@ -12,6 +13,7 @@ import mpitrain.ops.emulated as xp
 from mpitrain.collectives.algorithm import KINDS
 from mpitrain.collectives.catalogue import CATALOGUE, LIBRARY
 from mpitrain.device import find
+from mpitrain.errors import UsageError
 
 pytestmark = pytest.mark.mpi
 
@@ -22,14 +24,17 @@ COLLECTIVES = [collective for collective in KINDS if collective not in ("barrier
 
 @pytest.fixture(scope="module")
 def worlds(world):
-    """By transport; unchecked, which takes half the time."""
+    """By transport; unchecked, which takes half the time. On a real GPU, MPI may lack `cuda_aware`."""
     from mpitrain.engines.devices import pinned
     from mpitrain.engines.devices.transport import reach_devices
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("MPITRAIN_CHECK", "0")
         patch.setattr(pinned, "PIECE", 1000)  # bytes: 1003 numbers go in several
-        made = {name: reach_devices(world, find("emulated"), name) for name in TRANSPORTS}
+        made = {}
+        for name in TRANSPORTS:
+            with suppress(UsageError):
+                made[name] = reach_devices(world, find("emulated"), name)
         yield made
         for each in made.values():
             each.close()

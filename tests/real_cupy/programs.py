@@ -1,4 +1,7 @@
-"""Programs on the real CuPy over the mock of CUDA: python -m mock_cuda programs.py FUNCTION [ARGUMENTS]"""
+"""Programs on the real CuPy: python -m mock_cuda programs.py FUNCTION [ARGUMENTS]
+
+Those that do not use `GPUS` also run on a real GPU, without the mock.
+"""
 
 import gc
 import json
@@ -45,13 +48,28 @@ def trainer_of(options, transport="auto"):
 def products():
     """What cuBLAS is told: by CuPy's own binding, by ours, and by ours with TF32."""
     from mpitrain.ops.matmul import matmul
+    from mpitrain.ops.product_precision import Products
 
     a, b, out = (cupy.empty((5, *shape), np.float32) for shape in ((2, 3), (3, 7), (2, 7)))
     cupy.matmul(a, b, out=out)
     matmul(a, b, out)
-    DEVICE.allow_tf32()
-    matmul(a, b, out)
+    with Products("tf32"):
+        matmul(a, b, out)
     say([[*product[:-2], product.compute] for product in GPUS.products])
+
+
+def rounding_of_products():
+    """The power of ten of a product's relative error, by the precision. TF32 keeps 11 bits, and float32 24."""
+    from mpitrain.ops.matmul import matmul
+    from mpitrain.ops.product_precision import Products
+
+    a, found = np.random.default_rng(0).standard_normal((256, 256), np.float32), {}
+    exact = a.astype(np.float64) @ a
+    for precision in ("tf32", "fp32"):
+        with Products(precision):
+            product = matmul(cupy.asarray(a), cupy.asarray(a), cupy.empty(a.shape, a.dtype)).get()
+        found[precision] = int(np.floor(np.log10(np.linalg.norm(product - exact) / np.linalg.norm(exact))))
+    say(found)
 
 
 def arithmetic():

@@ -1,4 +1,4 @@
-"""Trains on the GPU and on the CPU: python -m mock_cuda trainings.py OPTIONS ...
+"""Trains on the GPU and on the CPU: python [-m mock_cuda] trainings.py OPTIONS ...
 
 Each run takes two steps, evaluates and saves; then it resumes for two more. Rank 0 prints a line of JSON for each, with
 the differences to the CPU. PLANTED names a fault that is put into mpitrain first.
@@ -26,6 +26,7 @@ from mpitrain.training.command.config_file import configuration, options_of
 from mpitrain.training.command.train import run_training
 
 COMMON = "--device cuda --progress none --global-batch 8 --warmup-steps 0"
+MOCK = mock_cuda.gpus  # None on a real GPU
 WORLD = mpitrain.init()
 update.LossScale = partial(update.LossScale, 2.0**10)  # at the usual scale, fp16 may skip all of these few steps
 SIZES["nano"] = Size(layers=2, width=32, heads=2, sequence=24)  # more positions than one mma has
@@ -81,7 +82,7 @@ def compare(options, number):
     config = train_options(shlex.split(f"{COMMON} {options}")).config
     summary, *_ = on_gpu = run(config, Path(f"gpu{number}"))
     found = {"steps": summary["steps"], "engine": summary["engine"].partition(",")[0]}
-    if not mock_cuda.gpus.computes:
+    if MOCK and not MOCK.computes:
         return found
 
     @cache
@@ -94,14 +95,19 @@ def compare(options, number):
     }
 
 
+def counted_by_mock():
+    """Return the instructions of tensor cores since the last call, and whether cuBLAS was asked for TF32."""
+    mma = sum(count for (_, counter), count in MOCK.counters.items() if counter == "products")
+    tf32 = any(product.compute == mock_cuda.cublas.IN_TF32 for product in MOCK.products)
+    MOCK.counters.clear()
+    MOCK.products.clear()
+    return {"mma": mma, "tf32": tf32}
+
+
 FAULTS[os.environ.get("PLANTED", "none")]()
 for number, options in enumerate(sys.argv[1:]):
     print(options, file=sys.stderr, flush=True)  # before the traceback, if there is one
-    mock_cuda.gpus.counters.clear()
-    mock_cuda.gpus.products.clear()
-    found = compare(options, number)
-    found["mma"] = sum(count for (_, counter), count in mock_cuda.gpus.counters.items() if counter == "products")
-    found["tf32"] = any(product.compute == mock_cuda.cublas.IN_TF32 for product in mock_cuda.gpus.products)
+    found = compare(options, number) | (counted_by_mock() if MOCK else {})
     if WORLD.rank == 0:
         print(json.dumps(found), flush=True)
-assert mock_cuda.gpus.used == {WORLD.node_rank}, mock_cuda.gpus.used
+assert not MOCK or MOCK.used == {WORLD.node_rank}, MOCK.used

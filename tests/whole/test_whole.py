@@ -132,7 +132,7 @@ def test_a_part_that_does_not_exist_is_refused(run, part, capsys):
 
 def test_the_table_has_every_suite_whole_and_the_parts_have_every_step_once():
     steps = read_steps(ROOT)
-    for suite in (PLAIN, *SUITES):
+    for suite in {PLAIN, *SUITES} - {"gpu"}:
         own = [step for step in steps if step.command.split()[0] == f"test-{suite}" and not step.is_thinned_out]
         shares = [step.command.partition(" SHARE=")[2] or "1/1" for step in own]
         assert shares and shares == [f"{k + 1}/{len(shares)}" for k in range(len(shares))], suite

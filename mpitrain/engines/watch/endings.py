@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 from mpitrain.base.messages.tracebacks import format_error, format_refusal
 from mpitrain.base.process.signal_handlers import take_signal, take_wakeup
-from mpitrain.errors import CollectiveMismatch, Diverged, ScheduleError, UsageError, WrongBits
+from mpitrain.errors import CollectiveMismatch, Diverged, ScheduleError, UsageError, WrongBits, refusal_if_gpu_is_full
 from mpitrain.launch.environment import launcher_on_host
 from mpitrain.launch.lifeline import NEEDED, tell
 from mpitrain.launch.machine_faults import is_failure, report_error
@@ -114,6 +114,8 @@ def _report_briefly(kind: type[BaseException], error: BaseException, trace: Trac
         return sys.__excepthook__(kind, error, trace)
     with suppress(OSError, ValueError):
         sys.stdout.flush()
+    if refusal := refusal_if_gpu_is_full(error):
+        error, trace = refusal, None
     is_refusal = isinstance(error, UsageError | Diverged)
     print(f"mpitrain: {format_refusal(error, trace)}" if is_refusal else format_error(error, trace), file=sys.stderr)
     if isinstance(error, UsageError):
@@ -134,6 +136,8 @@ def end_job_on_failure(world: "World") -> None:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)  # from the launcher while this rank gives way: end in silence
         rank, code, pause = f"rank {world.rank} of {world.size}{where}", 1, 0.0
         speaks = error.first if isinstance(error, CollectiveMismatch) else world.rank == 0
+        if refusal := refusal_if_gpu_is_full(error):
+            kind, error = UsageError, refusal
         if issubclass(kind, UsageError | ScheduleError):
             text, code, pause = f"{rank}: {error}", 2, GIVING_WAY  # most likely all raise it, and one line is enough
         elif issubclass(kind, Diverged | WrongBits):

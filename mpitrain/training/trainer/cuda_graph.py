@@ -24,7 +24,7 @@ from mpitrain.base.messages.log import logger
 from mpitrain.base.process.ownership import is_ours
 from mpitrain.data.samples.batch import Batch, count_targets
 from mpitrain.device import Device
-from mpitrain.errors import UsageError
+from mpitrain.errors import GPUFull, UsageError, refusal_if_gpu_is_full
 from mpitrain.nn.layer import Call
 from mpitrain.nn.loss import Scored, total
 from mpitrain.nn.modules.random_numbers import RandomNumbers
@@ -362,7 +362,7 @@ class Graphs:
             except BaseException as error:
                 with suppress(RuntimeError):  # a refused call spoils the capture
                     self._stream.end_capture()
-                if not isinstance(error, RuntimeError):
+                if not isinstance(error, RuntimeError) or refusal_if_gpu_is_full(error):
                     raise
                 raise UsageError(
                     f"graphs: the pass cannot be recorded ({' '.join(str(error).split())}): expected layers and a loss "
@@ -380,15 +380,15 @@ def _allocate(cuda: Any, nbytes: int) -> Any:
     """Return a new block for the graphs' pool.
 
     Raises:
-        MemoryError: The GPU is full. After CUDA's own error the pool would free its unused blocks, on which recorded
+        GPUFull: After CUDA's own error the pool would free its unused blocks, on which recorded
             graphs still work.
     """
     try:
         return cuda.MemoryPointer(cuda.Memory(nbytes), 0)
     except cuda.runtime.CUDARuntimeError as error:
-        if "cudaErrorMemoryAllocation" not in str(error):
+        if not refusal_if_gpu_is_full(error):
             raise
-        raise MemoryError(f"graphs: the GPU has no room for {nbytes:,} more bytes") from None
+        raise GPUFull(f"graphs: the GPU has no room for {nbytes:,} more bytes") from None
 
 
 def _forget(device: Device, recorded: dict[Any, Recorded | None], pool: Any) -> None:

@@ -7,7 +7,6 @@ NumPy. Call `install` before CuPy is imported, and end the process with `leave`;
     libraries.py                                sorting, Fourier transforms and solvers
     gpu.py, streams.py                          memory, and the order of work
     interpreter/                                kernels
-    plugin.py                                   runs the tests of the emulated device on CuPy
 
 MOCK_CUDA sets it up, as in `MOCK_CUDA="capability=80 nccl=0"`: see `install`. What is compiled stays in the folder
 `mpitrain/mock_cuda` of the user's cache.

@@ -28,6 +28,9 @@ except SystemExit as ending:
         print(ending.code, file=sys.stderr)
     mock_cuda.leave(1 if isinstance(ending.code, str) else int(ending.code or 0))
 except BaseException:
-    sys.excepthook(*sys.exc_info())  # mpitrain's ends the other ranks, too
+    try:
+        sys.excepthook(*sys.exc_info())  # mpitrain's ends the other ranks, too
+    except SystemExit as ending:
+        mock_cuda.leave(ending.code)
     mock_cuda.leave(1)
 mock_cuda.leave()
