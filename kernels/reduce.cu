@@ -2,7 +2,7 @@
 //
 //     reduce_OP_TYPE    own = own (op) incoming            op: sum, prod, min, max
 //     scale_TYPE        target = weight * source
-//     mix_TYPE          own = keep * own + weight * incoming
+//     mix_TYPE          own = own + weight * (incoming - own)   for a weight of 1/2, the sum of both halves
 //     divide_TYPE       values = values / size             a mean of a sum
 //
 // The NumPy twin is mpitrain/ops/reduce.py. Half types are computed with in float32 and rounded once; minimum and
@@ -98,8 +98,10 @@ REDUCTIONS(int64, long long)
     ENTRY(scale_##NAME)(T *target, const T *source, wide<T> weight, long long count) {                             \
         each(target, source, count, [weight](wide<T>, wide<T> value) { return value * weight; });                  \
     }                                                                                                              \
-    ENTRY(mix_##NAME)(T *own, const T *incoming, wide<T> keep, wide<T> weight, long long count) {                     \
-        each(own, incoming, count, [keep, weight](wide<T> a, wide<T> b) { return keep * a + weight * b; });        \
+    ENTRY(mix_##NAME)(T *own, const T *incoming, wide<T> weight, long long count) {                                \
+        each(own, incoming, count, [weight](wide<T> a, wide<T> b) {                                                \
+            return weight == wide<T>(0.5) ? weight * a + weight * b : a + weight * (b - a);                        \
+        });                                                                                                        \
     }                                                                                                              \
     ENTRY(divide_##NAME)(T *values, wide<T> size, long long count) {                                               \
         each(values, values, count, [size](wide<T> value, wide<T>) { return value / size; });                      \

@@ -119,8 +119,13 @@ def scale(source: np.ndarray, target: np.ndarray, weight: float) -> None:
 
 
 def mix(own: np.ndarray, incoming: np.ndarray, weight: float) -> None:
-    """own = (1 - weight) own + weight incoming."""
-    own[...] = (1 - weight) * wide(own) + weight * wide(incoming)
+    """Set own = (1 - weight) own + weight incoming, such that equal numbers keep their bits.
+
+    Rounded, the two weights need not add up to 1, and numbers that are mixed in every step would grow or shrink. So the
+    difference is weighted. Halves are exact, and their sum gives two partners the same bits.
+    """
+    first, second = wide(own), wide(incoming)
+    own[...] = 0.5 * first + 0.5 * second if weight == 0.5 else first + weight * (second - first)
 
 
 def _through_float32(ufunc: np.ufunc, left: np.ndarray, right: np.ndarray, own: np.ndarray) -> None:

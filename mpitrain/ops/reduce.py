@@ -44,11 +44,12 @@ def scale(source: Array, target: Array, weight: float) -> None:
 
 
 def mix(own: Array, incoming: Array, weight: float) -> None:
-    """own = (1 - weight) own + weight incoming. `TypeError` for others than floats."""
+    """Set own = (1 - weight) own + weight incoming, rounded as in engines/reductions.py. `TypeError` unless floats."""
     if namespace(own) is np:
-        own[...] = (1 - weight) * widened(own) + weight * widened(incoming)
+        first, second = widened(own), widened(incoming)
+        own[...] = 0.5 * first + 0.5 * second if weight == 0.5 else first + weight * (second - first)
     else:
-        _launch("mix", own, own, incoming, _number(own, 1 - weight), _number(own, weight))
+        _launch("mix", own, own, incoming, _number(own, weight))
 
 
 def divide(values: Array, size: int) -> None:

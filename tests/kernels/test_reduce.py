@@ -64,7 +64,8 @@ def test_weights(dtype):
             third = wide(1 / 3)
             cases = {
                 "scale": (lambda x, y: reduce.scale(y, x, 1 / 3), b * third),
-                "mix": (lambda x, y: reduce.mix(x, y, 1 / 3), a * wide(1 - 1 / 3) + b * third),
+                "mix": (lambda x, y: reduce.mix(x, y, 1 / 3), a + third * (b - a)),
+                "mean": (lambda x, y: reduce.mix(x, y, 0.5), a / wide(2) + b / wide(2)),
                 "divide": (lambda x, y: reduce.divide(x, 3), a / wide(3)),
             }
             for name, (call, wanted) in cases.items():

@@ -216,6 +216,13 @@ def test_rounds_of_a_gossip_one_by_one_are_all_of_it(world, algorithm):
     np.testing.assert_allclose(world.allreduce(at_once, "mean"), world.allreduce(data, "mean"), atol=1e-12)
 
 
+@pytest.mark.parametrize("dtype", [np.float64, np.float32, np.float16])
+def test_a_gossip_of_equal_numbers_changes_no_bit(world, dtype):
+    """A third is no binary fraction: rounded, the weights of a ring do not add up to 1."""
+    numbers = np.random.default_rng(0).normal(size=1003).astype(dtype)
+    assert world.gossip(numbers.copy(), algorithm="ring").tobytes() == numbers.tobytes()
+
+
 def test_a_gossip_by_push_sum_keeps_the_sum(world):
     """Rank 0 is heard by all, and hears its left neighbour alone; what became of 1 is the weight."""
 

@@ -350,7 +350,7 @@ def _moved(own: Encoded | None, target: Encoded, decay: float) -> Encoded:
     if own is None or own.outline() != target.outline():
         return target
     floats = {name: array for name, array in target.arrays.items() if array.dtype.kind == "f"}
-    means = {name: decay * own.arrays[name] + (1 - decay) * array for name, array in floats.items()}
+    means = {name: array + decay * (own.arrays[name] - array) for name, array in floats.items()}
     return target._replace(arrays={**target.arrays, **means})
 
 

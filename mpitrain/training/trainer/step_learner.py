@@ -242,7 +242,9 @@ class StepLearner(BoundLearner):
                     f"expected models with the same parameters"
                 )
         for name, array in own.items():
-            array[...] = decay * array + (1 - decay) * namespace(array).asarray(theirs[name])
+            target = namespace(array).asarray(theirs[name])
+            if decay < 1:
+                array[...] = target + decay * (array - target)  # equal numbers keep their bits
         self.attributes.follow(leader.attributes, decay)
         if decay < 1:
             copy_marks(leader.network, self.network)
