@@ -42,6 +42,7 @@ from mpitrain.training.store.checkpoint import (
     open_weights,
     read_schema,
     run_notes,
+    stored_split,
 )
 from mpitrain.training.store.run_folder import RunFolder, about_best
 from mpitrain.training.store.torch_state import refuse_torch
@@ -106,9 +107,9 @@ def load(  # type: ignore[misc]
         saved = read(best=True) if best else saved
     if world is not None:
         return Predictor(world, saved.model, saved.weights, Scaling.of(saved.form, saved.schema), mesh, precision)
-    model, schema = saved.bound(), saved.schema
+    model, schema, split = saved.bound(), saved.schema, stored_split(saved.checkpoint)
     for _, layer in descendants(model):
-        annotate(layer, schema=schema)
+        annotate(layer, schema=schema, split=split)
     annotate(model, scaling=Scaling.of(saved.form, schema), precision=precision)
     return model
 

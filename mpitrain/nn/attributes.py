@@ -249,6 +249,18 @@ def _has_spawned(seeds: Any) -> bool:
     return isinstance(seeds, np.random.SeedSequence) and seeds.n_children_spawned > 0
 
 
+def seed_generator(generator: Any, seed: int) -> None:
+    """Seed anything that has a `generator_state`."""
+    if isinstance(generator, np.random.Generator):
+        generator.bit_generator.state = type(generator.bit_generator)(seed).state
+    elif isinstance(generator, np.random.SeedSequence):
+        np.random.SeedSequence.__init__(generator, seed)
+    elif isinstance(generator, np.random.RandomState):
+        generator.set_state(getattr(np.random, generator_state(generator)["bit_generator"])(seed).state)
+    else:
+        (getattr(generator, "manual_seed", None) or generator.seed)(seed)
+
+
 def set_generator_state(generator: Any, state: Any) -> None:
     """Give a generator a state that `generator_state` has returned."""
     if isinstance(generator, np.random.Generator):

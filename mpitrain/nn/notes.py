@@ -30,6 +30,7 @@ class WeightNotes(NamedTuple):
         dtype: With those, the type in which the layer computes.
         is_replica: They are those of one replica among several that train models of their own.
         schema: If a trainer or `mpitrain.load` has bound them, the `Schema` of that run's data.
+        split: If `fit` has trained them or `mpitrain.load` has bound them, the run's; see trainer/held_out.py.
         stored: The weights that it was given in files; see stored_weights.py.
         scaling: Of a whole network: the `Scaling` of its training data, for `predict`.
         precision: Of a whole network: that in which `predict` computes.
@@ -43,6 +44,7 @@ class WeightNotes(NamedTuple):
     dtype: Any = None
     is_replica: bool = False
     schema: Any = None
+    split: Mapping[str, Any] | None = None
     stored: Mapping[str, Any] | None = None
     scaling: Any = None
     precision: str = "fp32"

@@ -34,7 +34,7 @@ import numpy as np
 from mpitrain.base.array import namespace
 from mpitrain.base.process.global_generators import global_states, set_global_states
 from mpitrain.base.process.ownership import Owner, is_ours, owner_of, package_of
-from mpitrain.nn.attributes import attributes_of, generator_state, set_generator_state
+from mpitrain.nn.attributes import attributes_of, generator_state, seed_generator, set_generator_state
 from mpitrain.nn.layer import Layer
 from mpitrain.ops.tape.traced import Traced
 
@@ -153,6 +153,11 @@ class Generators:
         now = global_states()
         has_drawn = any(now[name] != state for name, state in self._global.items())
         return has_drawn or any(generator_state(one) != state for one, state in self._own)
+
+    def seed_own(self, seed: int) -> None:
+        """Give those that are not global a state that depends only on a `seed`, and on their order."""
+        for number, (generator, _) in enumerate(self._own):
+            seed_generator(generator, (seed + number) % 2**32)
 
     def put_back(self) -> None:
         """Give all their earlier states."""

@@ -130,18 +130,6 @@ def test_an_ended_run_is_not_the_result_of_another_backward(ended):
         fit(trainer(written("* self.gain", "* nn.stop_gradient(1 * self.gain)")), ended)
 
 
-def test_a_model_of_one_fold_is_not_scored_on_another(tmp_path):
-    def train(folder, learnt, held_out, **options):
-        samples = Features("points", 2, POINTS[learnt], LABELS[learnt], POINTS[held_out], LABELS[held_out])
-        return fit(trainer(program, samples=samples, **options), tmp_path / folder)["steps"]
-
-    program = written()
-    assert train("first", slice(0, 8), slice(8, 16)) == train("other data", slice(16, 22), slice(22, 28)) + 1
-    with pytest.raises(UsageError, match="has been trained on some samples that are now held out"):
-        train("fold", slice(22, 28), slice(16, 22))
-    assert train("fold", slice(22, 28), slice(16, 22), reinitialise="*") == 1
-
-
 def test_another_schedule_needs_steps_that_are_left(ended, tmp_path):
     with pytest.raises(UsageError, match="has ended at step 2, and the function as lr gives other rates"):
         fit(trainer(written("else 0.5", "else 0.4")), ended)

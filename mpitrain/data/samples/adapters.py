@@ -99,6 +99,11 @@ class DatasetSamples:
     def test_count(self) -> int:
         return len(self.test.numbers)
 
+    @property
+    def holds_out_a_share(self) -> bool:
+        """Whether the held-out items were chosen here, and not given as a second data set."""
+        return isinstance(self.test.numbers, np.ndarray)
+
     def batch(self, indices: Indices) -> Batch:
         return self._batch(self.train, indices)
 

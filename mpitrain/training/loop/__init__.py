@@ -14,6 +14,7 @@ from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.lifeline import tell
+from mpitrain.nn.notes import annotate
 from mpitrain.training.description.changes import learners_of, stored
 from mpitrain.training.description.options import Options, every
 from mpitrain.training.description.rules import check_ranges
@@ -38,7 +39,6 @@ from mpitrain.training.store.experiment import options_of_program
 from mpitrain.training.store.run_folder import RunFolder, tensorboard_writer
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.cleanup import close_when_unused
-from mpitrain.training.trainer.held_out import note_training, refuse_seen_samples
 
 
 def fit(
@@ -116,16 +116,14 @@ def fit(
             lambda kind, *_: folder.note_given_up(world, trainer.done, trainer.last_loss) if _is_error(kind) else None
         )
         changes = resume(trainer, folder) + folder.take_settings(world, settings)
-        if folder.saved is None and folder.trials is not None:
-            refuse_seen_samples(trainer, folder.split.get("held_out", ""))
         folder.experiment.model = model
         run = TrainingLoop(trainer, folder, callbacks)
         if (summary := _ended_before(run, folder, changes, is_quiet)) is None:
             agreed(world, lambda: _prepare(run, folder, changes, tensorboard) if world.rank == 0 else None)
             folder.network = folder.network or (UNNAMED_NETWORK if virtual else None)
             summary = run.run_to_end(signals, periods, keep, progress, profile)
-        if summary is not None and folder.trials is not None:
-            note_training(trainer, folder.split.get("held_out", ""))
+        if summary is not None and folder.trials is not None and folder.split.get("marks"):
+            annotate(trainer.model, split=folder.split)
         folder.files.is_interrupted = summary is None
         if summary is not None and given is None:
             folder.end_after_signal(world, signals, run.step, summary)

@@ -37,7 +37,7 @@ from mpitrain.training.store.folder_lock import check_attempt, watch_lock
 from mpitrain.training.store.run_folder import MANIFEST, RunFolder
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.cleanup import close_when_unused
-from mpitrain.training.trainer.held_out import holds_out_others, split_of
+from mpitrain.training.trainer.held_out import holds_out_others, refuse_trained_on, split_of
 from mpitrain.training.trainer.same_data import data_differ
 from mpitrain.training.trainer.state import load_saved
 from mpitrain.world import World
@@ -238,7 +238,7 @@ def resume(trainer: BaseTrainer, folder: OpenFolder) -> list[str]:
     """Load the folder's checkpoint into the trainer, if there is one; return what has changed since. Collective."""
     saved, world = folder.saved, trainer.world
     changed = [] if saved is None else _load(trainer, folder, saved)
-    folder.split = from_rank_0(world, lambda: split_of(trainer.samples, with_marks=folder.options is not None))
+    folder.split = from_rank_0(world, lambda: split_of(trainer.samples))
     return changed
 
 
@@ -248,7 +248,7 @@ def _load(trainer: BaseTrainer, folder: OpenFolder, saved: Checkpoint) -> list[s
     if (was := saved.origin.description).get("caller") != (now := folder.description_of(trainer))["caller"]:
         agreed(world, lambda: folder.allowed(changes(was, now)))  # no upgrade makes that fit
     notes = notes_of(world, saved)
-    if trainer.options.reproducible and "seeded" not in notes:
+    if "seeded" not in notes:
         from mpitrain.training.upgrade.runs import without_random_checksum
 
         saved = without_random_checksum(trainer, saved)
@@ -279,9 +279,9 @@ def _load(trainer: BaseTrainer, folder: OpenFolder, saved: Checkpoint) -> list[s
     if left and world.rank == 0:
         logger.warning("%s: not carried over, since this strategy has none that fits: %s", saved.path, ", ".join(left))
     have_changed = data_differ(world, trainer.samples, trainer.shown, saved.origin.data, trainer.options)
-    if not folder.is_branching and from_rank_0(
-        world, lambda: holds_out_others(trainer.samples, notes.get("split", {}), have_changed)
-    ):
+    if folder.is_branching:
+        refuse_trained_on(world, trainer.samples, notes.get("split", {}))
+    elif from_rank_0(world, lambda: holds_out_others(trainer.samples, notes.get("split", {}), have_changed)):
         raise UsageError(
             f"{folder.files.path}: the data have changed: other samples are held out than before, and the run may have "
             f"trained on them; expected the same data, split as before; restore them, or train anew in another folder",

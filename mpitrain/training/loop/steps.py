@@ -218,8 +218,7 @@ class TrainingLoop(Run):
             due |= {"results": totals.results} if totals.results else {}
             if self._hooks.has_custom_code and (changed := changed_settings(self.trainer, self._description)):
                 due |= {"last_settings": changed}
-            due |= {"seconds": self._seconds} | sent
-            due |= {"seeded": True} if self.trainer.options.reproducible else {}
+            due |= {"seconds": self._seconds, "seeded": True} | sent
             due |= {"inputs": notes_on(self.trainer.model).input_shapes, "split": self._opened.split}
             plain |= {"evaluated": self._evaluated, "whole_fields": self.trainer.batches.counts_whole_fields}
             text = json.dumps(plain | due | known).encode()

@@ -666,6 +666,11 @@ def run_notes(saved: Any) -> dict[str, Any]:
     return {}
 
 
+def stored_split(checkpoint: Checkpoint) -> dict[str, Any]:
+    """Return what a checkpoint says of its training and held-out samples; see trainer/held_out.py."""
+    return dict(run_notes(checkpoint.state.find("run")).get("split", {}))
+
+
 def mean_of_rows(rows: np.ndarray) -> np.ndarray:
     """Return the mean of the ranks' running statistics. Numbers that all ranks have keep their bits."""
     return np.where((rows == rows[0]).all(axis=0), rows[0], rows.mean(axis=0))

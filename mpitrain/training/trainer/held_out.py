@@ -1,26 +1,23 @@
-"""Which samples are held out. A run, or a second trainer, must not score those that its model has trained on."""
+"""Which samples are held out. A run must not score those that its weights were trained on, here or in another run."""
 
 import math
 import zlib
 from collections.abc import Iterator, Mapping
-from typing import Any, NamedTuple
-from weakref import WeakKeyDictionary
+from typing import Any
 
 import numpy as np
 
 from mpitrain.base.graph import Graph, arrays_of
 from mpitrain.data import Stream
+from mpitrain.data.samples.adapters import DatasetSamples
 from mpitrain.data.samples.batch import as_batch
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.data.samples.report import Report
 from mpitrain.engines.agreement import agreed, from_rank_0
 from mpitrain.errors import UsageError
-from mpitrain.nn.layer import Layer
 from mpitrain.nn.program_state import Generators, reachable
-from mpitrain.ops.changes import checksum
 from mpitrain.ops.tape.traced import flattened
 from mpitrain.training.batches import name_of
-from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.same_data import LARGE_FIELD, with_middle_rows
 from mpitrain.world import World
 
@@ -33,24 +30,18 @@ MARKS = 256
 """The most training samples whose checksums a run stores."""
 
 SEARCHED = 4096
-"""The most held-out samples among which those of an earlier training are looked for."""
-
-
-class Trained(NamedTuple):
-    """Checksums of a model's `weights` at the end of `fit`, of its `held_out` samples, and of some trained `rows`."""
-
-    weights: int
-    held_out: str
-    rows: frozenset[int]
-
-
-_TRAINED = WeakKeyDictionary[Layer, Trained]()
+"""The most samples of arrays whose checksums are made at once."""
 
 
 def _is_loaded(samples: Any) -> bool:
     """Return whether `load` has made the samples. Then the same files give the same bits."""
     report = vars(samples).get("report") if hasattr(samples, "__dict__") else None  # not that of wrapped samples
     return isinstance(report, Report) and bool(report.reader)
+
+
+def _is_split_by_us(samples: Any) -> bool:
+    """Return whether `load` or `from_dataset` has chosen the held-out samples. A program answers for its own choice."""
+    return _is_loaded(samples) or (isinstance(samples, DatasetSamples) and samples.holds_out_a_share)
 
 
 def _blocks(samples: Any, count: int, most: int) -> list[slice]:
@@ -68,18 +59,25 @@ def _numbers_in(samples: Any) -> int:
 
 
 def _inputs(samples: Any, part: slice, is_held_out: bool = True) -> np.ndarray:
-    """Return some inputs that `load` has read, a row for each sample; of arrays, without their normalisation."""
+    """Return some inputs, a row for each sample; of arrays, without their normalisation. Graphs give no rows."""
     if isinstance(samples, Labelled):
         rows = np.asarray(samples._sources[2 * is_held_out][part])
     else:
         read = samples.test_batch if is_held_out else samples.batch
-        arrays = flattened(as_batch(read(np.arange(part.start, part.stop)), name_of(samples)).inputs)[0]
-        rows = np.column_stack([array.reshape(len(array), -1) for array in arrays])
+        inputs = as_batch(read(np.arange(part.start, part.stop)), name_of(samples)).inputs
+        if isinstance(inputs, Graph):
+            return np.empty((0, 1))
+        rows = np.column_stack([array.reshape(len(array), -1) for array in flattened(inputs)[0]])
     rows = rows.reshape(len(rows), -1)
-    if samples.kind in ("text", "texts"):
+    if _is_text(samples):
         return rows.astype(np.int64)
+    rows = rows.view(rows.real.dtype) if rows.dtype.kind == "c" else rows
     with np.errstate(over="ignore"):  # a file that is saved again may have another type, or other last digits
         return np.nan_to_num(rows.astype(np.float32), nan=np.inf) + np.float32(0)
+
+
+def _is_text(samples: Any) -> bool:
+    return getattr(samples, "kind", None) in ("text", "texts")
 
 
 def held_out_checksum(samples: Any, count: int | None = None) -> str:
@@ -117,7 +115,7 @@ def held_out_checksum(samples: Any, count: int | None = None) -> str:
     return f"{zlib.crc32(str(sums).encode()):08x}" if is_steady else ""
 
 
-def split_of(samples: Any, with_marks: bool) -> dict[str, Any]:
+def split_of(samples: Any) -> dict[str, Any]:
     """Return what a run stores of its samples: their counts, the `held_out_checksum`, and perhaps `marks_of` them.
 
     Raise `UsageError` for held-out samples that the first evaluation would refuse.
@@ -126,7 +124,7 @@ def split_of(samples: Any, with_marks: bool) -> dict[str, Any]:
         samples._check_steady_inputs(with_middle_rows(samples)._sources[2])
     if not (held_out := held_out_checksum(samples)):
         return {}
-    marks = marks_of(samples) if with_marks else {}
+    marks = marks_of(samples) if _is_split_by_us(samples) else {}
     return {"held_out": held_out, "count": int(samples.count), "test_count": int(samples.test_count), **marks}
 
 
@@ -146,14 +144,14 @@ def holds_out_others(samples: Any, split: Mapping[str, Any], have_changed: bool)
 
 def _marks(samples: Any, part: slice, is_held_out: bool) -> Iterator[int]:
     """Yield a checksum of each of some samples' inputs, without the padding of a text."""
-    is_text = samples.kind in ("text", "texts")
+    is_text = _is_text(samples)
     for row in _inputs(samples, part, is_held_out):
         end = np.flatnonzero(row != row[-1]).max(initial=-1) + 1 if is_text else len(row)
         yield zlib.crc32(row[:end].tobytes())
 
 
 def marks_of(samples: Any) -> dict[str, Any]:
-    """Return the checksums of some training samples that `load` has read, and the chance that two samples are equal.
+    """Return the checksums of some training samples, and the chance that two samples are equal.
 
     If many samples repeat, the held-out ones show how often that is by chance. There are no checksums if it is often.
     """
@@ -191,38 +189,17 @@ def has_trained_on(world: World, samples: Any, split: Mapping[str, Any]) -> bool
     return bool(hits >= max(min(3, count, len(marks)), if_all_were_trained / 4, by_chance))
 
 
-def _rows_in(batch: Any, name: str) -> set[int]:
-    """Return a checksum of each sample's inputs; none for graphs."""
-    inputs = as_batch(batch, name).inputs
-    arrays = [] if isinstance(inputs, Graph) else flattened(inputs)[0]
-    return {checksum(map(np.ascontiguousarray, row)) for row in zip(*arrays, strict=True)}
+def refuse_trained_on(world: World, samples: Any, split: Mapping[str, Any]) -> None:
+    """Raise `UsageError` if we hold out samples that the run of the first weights has trained on. Collective.
 
-
-def note_training(trainer: BaseTrainer, held_out: str) -> None:
-    """Remember some samples that a model has learnt, on rank 0. `held_out` is the `held_out_checksum`."""
-    if trainer.world.rank == 0 and held_out:
-        samples, generators = trainer.samples, Generators(reachable(trainer.samples, through_all=True))
-        rows = _rows_in(samples.batch(np.unique(np.linspace(0, samples.count - 1, SAMPLES, dtype=int))), "")
-        generators.put_back()
-        _TRAINED[trainer.model] = Trained(checksum([trainer.strategy.masters]), held_out, frozenset(rows))
-
-
-def refuse_seen_samples(trainer: BaseTrainer, held_out: str) -> None:
-    """Raise `UsageError` if the model has learnt samples that are now held out, as in another fold. Collective."""
-
-    def look() -> None:
-        before, samples = _TRAINED.get(trainer.model), trainer.samples
-        if before is None or held_out in ("", before.held_out) or trainer.description.learners[0].start:
-            return
-        if before.weights != checksum([trainer.strategy.masters]):
-            return
-        parts = [slice(start, start + SAMPLES) for start in range(0, min(SEARCHED, samples.test_count), SAMPLES)]
-        parts[-1] = slice(parts[-1].start, min(parts[-1].stop, samples.test_count))
-        if sum(len(before.rows & _rows_in(samples.test_batch(part), "")) for part in parts) > 1:
-            raise UsageError(
-                f"{name_of(samples)}: the model has been trained on some samples that are now held out, expected none; "
-                f'for another fold, build the model anew, or give reinitialise="*"; to go on all the same, give '
-                f"initial=dict(earlier.weights())"
-            )
-
-    from_rank_0(trainer.world, look)
+    `split` is that run's.
+    """
+    if not (split.get("marks") and _is_split_by_us(samples)):
+        return
+    if from_rank_0(world, lambda: holds_out_others(samples, split, True)) and has_trained_on(world, samples, split):
+        raise UsageError(
+            f"{name_of(samples)}: the run that gives the first weights has trained on many samples that are now held "
+            f"out, expected none; keep its data in their old order, with new samples at the end; to accept "
+            f"scores that are too good, start from the file of `mpitrain checkpoint export RUN --layout mpitrain`",
+            agreed=True,
+        )

@@ -10,7 +10,7 @@ from mpitrain.base.array import Array
 from mpitrain.base.messages.log import logger
 from mpitrain.data.samples.protocols import Form
 from mpitrain.data.samples.schema import Schema
-from mpitrain.engines.agreement import agreed
+from mpitrain.engines.agreement import agreed, from_rank_0
 from mpitrain.errors import UsageError
 from mpitrain.models.published import is_pretrained
 from mpitrain.nn.container import descendants, leaves
@@ -22,10 +22,11 @@ from mpitrain.nn.marks import take_marks
 from mpitrain.nn.notes import notes_on
 from mpitrain.nn.omitted_weights import completed
 from mpitrain.nn.selection import select
-from mpitrain.training.store.checkpoint import Checkpoint, Weights, newest_in, open_weights, read_schema
+from mpitrain.training.store.checkpoint import Checkpoint, Weights, newest_in, open_weights, read_schema, stored_split
 from mpitrain.training.store.export_metadata import exported_schema
 from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.training.store.torch_state import refuse_torch
+from mpitrain.training.trainer.held_out import refuse_trained_on
 from mpitrain.training.trainer.matching import Matching, check_needs_no_matching
 from mpitrain.training.trainer.start import Start, schema_of_weights, weights_of
 from mpitrain.training.upgrade.weights import with_marks, with_marks_of_export, with_own_adapters
@@ -69,7 +70,8 @@ def start_of(
     the inputs and predicts the targets. Else they must fit as they are.
 
     Raises:
-        UsageError: The `initial` weights cannot be read, or do not fit the network. Or the ranks' models differ.
+        UsageError: The `initial` weights cannot be read, or do not fit the network. Or the ranks' models differ. Or
+            their run has trained on samples that are now held out.
     """
     if isinstance(initial, Start):
         return initial
@@ -84,7 +86,21 @@ def start_of(
 
         start = with_grown_tables(world, start, samples, model, path, part)
     take_marks(model, start.weights)
+    if start.weights:
+        refuse_trained_on(world, start.samples, from_rank_0(world, lambda: _split_of_run(model, initial)))
     return start
+
+
+def _split_of_run(model: Layer, initial: Initial) -> Mapping[str, Any]:
+    """Return what the run that gives the first weights has stored of its samples; nothing if they are of no run."""
+    if initial is None:
+        return next(filter(None, (notes_on(layer).split for _, layer in descendants(model))), {})
+    if not isinstance(initial, str | PathLike):
+        return {}
+    if (path := Path(initial)).is_dir():
+        return stored_split(newest_in(path))
+    is_in_run = exported_schema(path) is None and RunFolder(path.parent).saved_steps
+    return stored_split(newest_in(path.parent)) if is_in_run else {}
 
 
 def _drawn(model: Layer, reinitialise: str | Sequence[str]) -> set[str]:

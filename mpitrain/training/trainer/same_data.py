@@ -2,7 +2,8 @@
 
 import hashlib
 import math
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import numpy as np
@@ -15,6 +16,8 @@ from mpitrain.data.samples.batch import NO_TARGETS, SAME_TEXT, as_batch, packed_
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.engines.agreement import TREE, first_rank, rows
 from mpitrain.errors import UsageError
+from mpitrain.nn.attributes import generator_state
+from mpitrain.nn.program_state import Generators, reachable
 from mpitrain.ops.tape.traced import flattened
 from mpitrain.parallel.mesh import Mesh
 from mpitrain.parallel.space.reading import SlabSamples
@@ -41,9 +44,23 @@ def _sums(batch: Any, name: str, by_place: bool = False) -> list[float]:
     return [float((array.T * np.arange(1.0, len(array) + 1) if by_place else array).sum()) for array in arrays]
 
 
-def _seeded(options: Options) -> AbstractContextManager[None]:
-    """Return the context in which samples are read: in a reproducible run, with the same augmentation each time."""
-    return seeded((options.seed, HELD_OUT)) if options.reproducible else nullcontext()
+@contextmanager
+def _seeded(options: Options, reached: list[Any]) -> Iterator[None]:
+    """Let samples be read with the same random numbers each time, and on each rank. Put the generators back.
+
+    These are the global generators, and those among the objects that are `reached` from the samples.
+    """
+    generators = Generators(reached)
+    try:
+        with seeded((options.seed, HELD_OUT)):
+            generators.seed_own(options.seed)
+            yield
+    finally:
+        generators.put_back()
+
+
+def _generators_of(samples: Any) -> list[Any]:
+    return [one for one in reachable(samples, through_all=True) if generator_state(one) is not None]
 
 
 def known_by(world: World, samples: Any, mesh: Mesh | None, options: Options) -> tuple[float, ...]:
@@ -53,11 +70,11 @@ def known_by(world: World, samples: Any, mesh: Mesh | None, options: Options) ->
     Held-out samples are normalised by all of those to train on, so that they tell of both. The space ranks of a
     `mesh` each read only their slab of files.
     """
-    sums = []
+    sums, generators = [], _generators_of(samples)
     slab = SlabSamples.of(samples, mesh) if mesh is not None and getattr(samples, "streamed", False) else None
     if samples.test_count:
         source = samples if slab is None else slab.samples
-        with _seeded(options):
+        with _seeded(options, generators):
             sums = _sums(source.test_batch(slice(0, min(8, samples.test_count))), name_of(samples))
     if slab is not None and sums:
         total = slab.slabs.world.allreduce(np.array(sums)).tolist()
@@ -65,7 +82,7 @@ def known_by(world: World, samples: Any, mesh: Mesh | None, options: Options) ->
     own = np.array([samples.steps if isinstance(samples, Stream) else samples.count, samples.test_count, *sums], float)
     first = []
     if isinstance(samples, Labelled) and not samples.streamed:  # rows in another order have the same statistics
-        with _seeded(options):
+        with _seeded(options, generators):
             first = _sums(samples.batch(np.arange(min(16, samples.count))), name_of(samples), by_place=True)
     shown = np.array([*own, *first])
     differs = not np.allclose(shown, world.bcast(shown.copy(), algorithm=TREE), rtol=1e-4, equal_nan=True)
@@ -94,9 +111,10 @@ def fingerprint(samples: Any, shown: tuple[float, ...], options: Options, whole:
     samples = samples if whole else with_middle_rows(samples)
     digest = hashlib.sha256(" ".join(f"{number:.4g}" for number in shown).encode())
     if not isinstance(samples, Stream):
+        generators = _generators_of(samples)
         spread = np.arange(0, samples.count, math.ceil(samples.count / 256))
         for start in range(0, len(spread), 16):  # inputs may be large
-            with _seeded(options):
+            with _seeded(options, generators):
                 inputs, targets, *_ = samples.batch(spread[start : start + 16])
             if (graph := as_graph(inputs, name_of(samples))) is None:
                 arrays = [_stated(packed_targets(targets, inputs, name_of(samples)))]

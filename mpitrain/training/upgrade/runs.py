@@ -60,7 +60,7 @@ def changes_of_text(trainer: BaseTrainer, text: str) -> Iterator[Change]:
 
 
 def without_random_checksum(trainer: BaseTrainer, saved: Checkpoint) -> Checkpoint:
-    """Drop the checksum of data that are augmented at random: up to 0.5.0, it was made without a seed. Collective."""
+    """Drop the checksum of data that are drawn at random: up to 0.8.0, it may have had no seed. Collective."""
     own, other = (replace(trainer.options, seed=seed) for seed in (0, 1))
     shown, shown_other = (known_by(trainer.world, trainer.samples, None, one) for one in (own, other))
     checksum = fingerprint(trainer.samples, shown, own) if trainer.world.rank == 0 else ""
