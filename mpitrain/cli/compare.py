@@ -25,7 +25,7 @@ from mpitrain.collectives.catalogue import collectives_of, full_name, listed, ow
 from mpitrain.engines.agreement import agreed, texts
 from mpitrain.engines.cores import limit_blas_threads
 from mpitrain.errors import Deadlock, Diverged, RankFailed, ScheduleError, UsageError
-from mpitrain.launch.environment import stdout_terminal
+from mpitrain.launch.environment import environment_rank, stdout_terminal
 from mpitrain.launch.lifeline import for_launcher
 from mpitrain.parallel.strategies.catalogue import STRATEGIES, strategy_named, takes_topology
 from mpitrain.tools.pages.run_data import RunData
@@ -53,6 +53,7 @@ DEFAULTS = Config()
 
 USUAL = "sync,local,diloco,dpsgd,sgp,adpsgd"
 MOST_SEEDS = 1000
+VIRTUAL_RANKS = 8  # in the place of one real rank
 COMPARISON = Group("The comparison", sort_key=(0,))
 
 STATES = {UsageError: "failed", Diverged: "diverged", RankFailed: "stopped", Deadlock: "stopped"}
@@ -71,7 +72,8 @@ def compare(
 
     mpitrain compare ring tree gossip --virtual 16 --latency 5ms --seeds 3 --plot figure.svg
 
-    On real ranks: mpitrain run -n 8 compare ring tree gossip. Then `mpitrain report` writes a page with the curves.
+    On real ranks: mpitrain run -n 8 compare ring tree gossip. One rank alone takes 8 virtual ones.
+    Then `mpitrain report` writes a page with the curves.
 
     Parameters
     ----------
@@ -99,9 +101,13 @@ def compare(
     typed = [*names, *filter(None, [strategies])] or [USUAL]
     entries = ["+".join(filter(None, _name_and_compressor(text))) for several in typed for text in listed(several)]
     _check_one_topology(options.topology, entries)
+    is_alone = options.virtual is None and getattr(environment_rank(os.environ), "size", 1) == 1
+    options = _on_virtual_ranks(options) if is_alone else options
     configs = {entry: configured(options, entry) for entry in entries}
     if not configs:
         raise UsageError(f"compare {' '.join(typed)!r}: expected names of strategies, such as ring tree gossip")
+    if is_alone:
+        print(f"one rank exchanges nothing, so this takes --virtual {VIRTUAL_RANKS}; -n gives real ranks", flush=True)
     _say_what_applies(options, configs)
     configs = _with_one_optimiser(options, configs)
     mark = blake2b(repr((configs, seeds)).encode(), digest_size=3).hexdigest()
@@ -115,6 +121,16 @@ def compare(
     if options.virtual is not None:
         return for_launcher(job.on_virtual_ranks())
     return for_launcher(on_ranks(trials[0].config, job.on_real_ranks, job.signals))
+
+
+def _on_virtual_ranks(options: Config) -> Config:
+    """Return the options for a job of one rank, on which all strategies would do the same."""
+    if options.device not in (None, "cpu"):
+        raise UsageError(
+            f"{as_typed(options, 'device')}: one rank exchanges nothing, and virtual ranks compute on the CPU; "
+            f"expected several ranks, as in mpitrain run -n 4 compare"
+        )
+    return replace(options, virtual=VIRTUAL_RANKS)
 
 
 def _check_one_topology(topology: str | None, entries: Sequence[str]) -> None:
@@ -255,7 +271,7 @@ class ComparisonJob:
                     try:
                         done = run(program, ranks, network, trial.config.seed, first.trace is not None).activities
                         activities += [one._replace(begun=began + one.begun, ended=began + one.ended) for one in done]
-                    except (RankFailed, Deadlock) as error:
+                    except (RankFailed, Deadlock, Diverged) as error:
                         if trial not in self._results:  # else it has outlived the fault
                             self._note(trial, error.with_traceback(None))
         except EndedOutsideSteps as ending:

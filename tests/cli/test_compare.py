@@ -105,7 +105,7 @@ def test_a_file_is_an_allreduce_only_if_it_has_no_strategy(tmp_path, monkeypatch
 
 def test_an_ignored_strategy_is_named(here):
     _, out, _ = here("compare", "--strategy", "gossip", "--strategies", "sync", "--steps", 1, "--hidden", 4)
-    assert out.startswith("--strategy gossip is ignored: --strategies sync decides that\n")
+    assert out.splitlines()[1] == "--strategy gossip is ignored: --strategies sync decides that"
 
 
 def test_a_custom_strategy_and_a_compressor_are_counted_from_what_they_send(here, tmp_path):
@@ -272,3 +272,11 @@ def test_the_table_and_the_report_name_unequal_data_and_the_topology(here, tmp_p
     title = "; non-iid classes(4); topology star for dpsgd"
     assert title in " ".join(here("compare", "ring", "dpsgd", *options)[1].split())
     assert here("report")[0] == 0 and title in (tmp_path / "report.html").read_text()
+
+
+def test_one_rank_gives_way_to_virtual_ones(here, tmp_path):
+    code, out, _ = here("compare", "ring", "gossip", "--steps", 1, "--hidden", 4)
+    assert code == 0 and out.startswith("one rank exchanges nothing, so this takes --virtual 8; -n gives real ranks\n")
+    assert [(one["ranks"], one["most_bytes_a_step"] > 0) for one in summaries(tmp_path)] == [(8, True)] * 2
+    code, _, err = here("compare", "ring", "gossip", "--device", "emulated")
+    assert code == 2 and err.endswith("expected several ranks, as in mpitrain run -n 4 compare\n")

@@ -42,6 +42,12 @@ def test_own_models_do_not_depend_on_the_mesh(monkeypatch, run):
     assert not fault_of(PLAIN | run)
 
 
+@pytest.mark.gate
+@pytest.mark.parametrize("more", [{}, {"data": 2, "strategy": "dpsgd"}, {"freeze": "first half", "optimiser": "adamw"}])
+def test_an_expert_without_tokens_on_a_rank_without_samples_learns_as_on_one_rank(more):
+    assert not fault_of(PLAIN | {"model": "idle experts", "expert": 2, "batch": 23} | more)
+
+
 @pytest.mark.skipif(not FULL, reason="tests the generator of `make soak` for minutes; FULL=1 runs it")
 def test_as_many_seeds_as_pairs_have_each_allowed_pair_of_options():
     runs = [drawn(seed) for seed in range(len(all_pairs(first=1)))]

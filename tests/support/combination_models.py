@@ -117,6 +117,18 @@ class Speaker(nn.Module):
         return self.head(self.blocks[1](self.blocks[0](self.embed(ids))))
 
 
+class Routed(nn.Module):
+    """It has so many experts that some get no token in a step."""
+
+    positionwise = True
+
+    def __init__(self):
+        self.feed = nn.MixtureOfExperts(WIDTH, 5, 9, 1)
+
+    def __call__(self, x):
+        return x + self.feed(x)
+
+
 class Stepper(nn.Module):
     def __init__(self, ties):
         self.lift = nn.Linear(2, 4)
@@ -190,6 +202,7 @@ MODELS = {
     "llama": Kind(lambda ties: models.pretrained(_llama(ties)[1]), "text", "tensor sequence", parts=5),
     "lora": Kind(lambda ties: models.pretrained(_llama(ties)[1], lora=2), "text", "tensor sequence", parts=5),
     "module": Kind(Speaker, "text", "tensor sequence expert", parts=1),
+    "idle experts": Kind(lambda ties: speaking(ties, Routed(), *pair()), "text", "tensor sequence expert"),
     "terms": Kind(lambda ties: speaking(ties, Block(True), *pair(), Block(True)), "text", "tensor"),
     "fields": Kind(Stepper, "fields", "space", parts=1, local_statistics=True),
     "subclasses": Kind(subclasses, "text", "tensor sequence expert"),

@@ -58,7 +58,7 @@ OPTIONS = {
     "sharded": (None, "optimiser", "gradients", "parameters", "shared"),
     "buckets": (False, True),
     "strategy": STRATEGIES,
-    "topology": (None, "chain", "exponential", "base(1)"),
+    "topology": (None, "chain", "exponential", "base(1)", "star", "random_matching"),
     "non_iid": (None, "dirichlet(1)"),
     "compress": (None, "bf16", "fp16", "topk(share=0.2)", "qsgd", "sign", "powersgd(rank=2)"),
     "algorithm": (None, "ring"),
@@ -69,7 +69,7 @@ OPTIONS = {
     "ties": (False, True),
     "masks": (False, True),
     "precision": ("fp64", "fp32", "bf16", "fp16"),
-    "batch": (6, 7),
+    "batch": (6, 7, 23),  # the last leaves one sample for each second step, and none for most ranks
     "reproducible": (False, True),
     "graphs": (False, True),
     "resume": (None, "same mesh", "other mesh", "branch"),
@@ -169,8 +169,8 @@ def suits_graph(run):
     if name == "diloco":
         return not run["algorithm"] and (compress or "topk").startswith("topk")
     if name in ("d2", "relaysum", "adpsgd"):
-        return topology == "chain"
-    return name in GOSSIPS and not (compress and topology == "base(1)")
+        return topology in ("chain", "star")
+    return name in GOSSIPS and not (compress and topology in ("base(1)", "random_matching"))
 
 
 def is_allowed(run):

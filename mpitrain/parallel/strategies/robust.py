@@ -50,7 +50,8 @@ class TrimmedMean(Strategy):
     def step(self, lr: float) -> tuple[Exchanged, bool]:
         world, arrived = self.world, self.world.now()
         table = rows(world, np.array([*map(float, self.sums), *self.asked]))
-        loss_sum, score_sum = world.size * self.trimmed(table[:, :2])
+        scored = table[table[:, 0] != 0, :2]  # without the replicas that have no targets, and so no loss
+        loss_sum, score_sum = len(scored) * self.trimmed(scored) if len(scored) else table[:, :2].sum(axis=0)
         every = world.alltoall(self.message).reshape(world.size, -1)
         self.own[...] = self.trimmed(every)
         world.compute(flops=every.size * world.size)
@@ -78,7 +79,8 @@ class TrimmedMean(Strategy):
     def _kept(self, values: Array) -> Array:
         """Return each column in ascending order, without its outer values."""
         ordered = np.sort(values.astype(wide(values.dtype), copy=False), axis=0)  # CuPy sorts no bfloat16
-        return ordered[self.cut : len(values) - self.cut]
+        cut = min(self.cut, (len(values) - 1) // 2)
+        return ordered[cut : len(values) - cut]
 
 
 class Median(TrimmedMean):

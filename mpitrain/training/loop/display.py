@@ -99,12 +99,13 @@ class Plain(Silent):
         return terminal(self.progress)
 
     def step(self, done: StepDone) -> None:
-        if done.step >= self._own:
+        if done.step >= self._own and (done.has_loss or done.results):
             self._show(done, done.results or _loss(done.loss))
 
     def own_step(self, done: StepDone) -> None:
         self._own = done.step
-        self._show(done, {"loss of rank 0": done.loss})
+        if done.has_loss:
+            self._show(done, {"loss of rank 0": done.loss})
 
     def _show(self, done: StepDone, results: Mapping[str, float]) -> None:
         if time.monotonic() - self._printed >= LONGEST_SILENCE:
@@ -212,7 +213,8 @@ class InNotebook(Plain):
         return LossCurve(self.steps)
 
     def step(self, done: StepDone) -> None:
-        self._curve.add(done.step, done.loss)
+        if done.has_loss:
+            self._curve.add(done.step, done.loss)
         super().step(done)
 
     def epoch(self, end: EpochEnd, loss: float, held_out: Evaluation | None, rate: float, shares: Shares) -> None:

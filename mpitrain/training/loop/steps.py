@@ -482,8 +482,8 @@ class TrainingLoop(Run):
     def _report_step(self, done: StepDone, notes: StepNotes) -> None:
         """Add the line of a step to the metrics, and show it. Only on rank 0."""
         values = {
-            "loss": done.loss,
-            self.trainer.task.score.key: done.score,
+            **({"loss": done.loss} if done.has_loss else {}),
+            **({self.trainer.task.score.key: done.score} if done.targets else {}),
             "lr": done.lr,
             "samples": done.samples,
             "seconds": done.ended - done.begun,
@@ -557,9 +557,12 @@ class TrainingLoop(Run):
         shares, score = self._shares.resolve(), trainer.task.score
         self._seconds += totals.seconds
         added, mean_score = sum(totals.mean_terms.values()), totals.score_sum / (totals.targets or 1)
-        line = {
+        means = {
             "train_loss": totals.loss,
             f"train_{score.key}": score.beside_terms(totals.loss - added, mean_score, added),
+        }
+        line = {
+            **(means if totals.targets else {}),
             **{f"train_{name}": value for name, value in (totals.mean_terms | totals.mean_results).items()},
             **results,
             "samples_per_second": totals.rate,
@@ -568,7 +571,7 @@ class TrainingLoop(Run):
         }
         self._write("epoch", self.step, self.epoch, line | {"apart": apart})
         end = EpochEnd(self.epoch, self.step, self._stepped_at, totals.mean_results, apart)
-        self._screen.epoch(end, totals.loss, held_out, totals.rate, shares)
+        self._screen.epoch(end, totals.loss if totals.targets else math.nan, held_out, totals.rate, shares)
         self._totals.seconds = 0.0  # `_seconds` has them now
 
     def _evaluate(self, totals: EpochTotals) -> Evaluation | None:
@@ -633,7 +636,14 @@ class TrainingLoop(Run):
     def _write_result(self, seconds: float) -> dict[str, Any]:
         """Write the weights of the last checkpoint, and return our entries of the summary. Collective."""
         trainer, files, totals = self.trainer, self.files, self._all_totals()
-        summary = summarise(trainer, self._shares, totals.loss, self._held_out[1], seconds, self._opened.network)
+        summary = summarise(
+            trainer,
+            self._shares,
+            totals.loss if totals.targets else None,
+            self._held_out[1],
+            seconds,
+            self._opened.network,
+        )
         summary["training_seconds"] = self._seconds + totals.seconds
         summary |= {f"train_{name}": one for name, one in self._totals.mean_results.items() if math.isfinite(one)}
         if self.world.rank == 0:

@@ -86,7 +86,7 @@ def describe_kernels(precision: str = "fp32") -> str:
 def summarise(
     trainer: BaseTrainer,
     spent: TimeShares,
-    training_loss: float,
+    training_loss: float | None,
     held_out: Evaluation | None,
     seconds: float,
     network: str | None = None,
@@ -264,7 +264,7 @@ def result_rows(summary: Mapping[str, Any], task: Task) -> dict[str, str]:
     if summary["test_loss"] is not None:
         lines.setdefault("held-out loss", f"{summary['test_loss']:#.4g}")
         lines |= {f"  of which {name}": f"{summary[f'test_{name}']:#.4g}" for name in summary.get("loss_terms", ())}
-    training = {"training loss": f"{summary['train_loss']:#.4g}"}
+    training = {} if summary["train_loss"] is None else {"training loss": f"{summary['train_loss']:#.4g}"}
     if "learners" in summary:
         lines, training = _named_results(summary, "test_", "held-out"), _named_results(summary, "train_", "training")
     return (

@@ -36,7 +36,7 @@ FIELDS = (
     Field("kind", ALL, "The kind of the line. It comes first. Only this field and `event` are text."),
     Field("step", ALL, "The number of steps that are done."),
     Field("epoch", ALL, "The epoch of that step, from 1."),
-    Field("loss", STEP, "The mean loss over the targets of the global batch."),
+    Field("loss", STEP, "The mean loss over the targets of the global batch; missing if all are ignored."),
     Field(SCORE, STEP, "The score on that batch."),
     Field(
         TERM,

@@ -77,6 +77,11 @@ class StepDone(_StepFields):
     data_waits: tuple[tuple[float, float], ...] = ()
 
     @property
+    def has_loss(self) -> bool:
+        """Whether the step had any target that counts, or any term. If not, its `loss` and `score` are 0."""
+        return bool(self.targets or self.terms)
+
+    @property
     def data_seconds(self) -> float:
         """The time for which this rank has waited for its data."""
         return sum(end - start for start, end in self.data_waits)

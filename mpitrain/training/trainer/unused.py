@@ -6,6 +6,7 @@ import numpy as np
 
 from mpitrain.nn.container import descendants, joined, owners_of
 from mpitrain.nn.layer import Layer
+from mpitrain.nn.layers.experts import MixtureOfExperts
 from mpitrain.nn.modules.module_backward import REACHED
 from mpitrain.nn.modules.outline import own_parameters
 from mpitrain.parallel.mesh import INSIDE
@@ -27,12 +28,28 @@ class UnusedParameters:
         for _, layer in descendants(replica.model):
             for name in (joined(layer.path, own) for own in own_parameters(layer)):
                 self._users[owners.get(name, name)].add(name)
+        self._held = set(replica.layout.parameters)
+        for _, layer in descendants(replica.model):
+            if isinstance(layer, MixtureOfExperts):
+                self._count_all_experts(layer)
         self._missed: set[str] = set()
         self._reached = self._reached_here()
 
+    def _count_all_experts(self, layer: MixtureOfExperts) -> None:
+        """Let a backward that reaches a mixture here reach the experts of other ranks, too, as it does on one rank.
+
+        The rank of an expert cannot tell that itself if it has no samples.
+        """
+        here = {joined(layer.path, name) for name in own_parameters(layer)}
+        users = here.intersection(self._names) or here
+        for number in range(layer.experts):
+            for name in {joined(layer.path, one.name) for one in layer.parameters_of(number)} - here:
+                self._users[name] = users
+                self._held.add(name)
+
     def _reached_here(self) -> np.ndarray:
         """Return 1 for each parameter that this rank has given a gradient, else 0. One more element is spare."""
-        missed, held = self._missed, self._replica.layout.parameters
+        missed, held = self._missed, self._held
         reached = [name in held and not (self._users[name] or {name}) <= missed for name in self._names]
         return np.array([*reached, 0], np.int32)
 
