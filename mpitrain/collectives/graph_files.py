@@ -1,27 +1,47 @@
-"""Graphs in files: a list of edges or a matrix, as text or CSV; or an array of NumPy.
+"""Graphs in files: a list of edges or a matrix, as text or CSV; an array of NumPy; or a format of graph_formats.py.
 
 0 1             0 -> 1           0.5  0.5  0
 1 2             1 -> 2           0.5  1/6  1/3
 # a comment     2 -> 0           0    1/3  2/3
 """
 
+import gzip
 import io
 import re
+import zlib
+from collections import Counter
 from collections.abc import Sequence
 from functools import lru_cache
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
-from mpitrain.collectives.graph_weights import Edge, Round, of_edges, of_matrix
+from mpitrain.collectives.graph_formats import read_with_library
+from mpitrain.collectives.graph_weights import MOST_RANKS, Edge, Round, of_edges, of_matrix, of_nodes, sorted_nodes
 from mpitrain.collectives.source_lines import seen
 from mpitrain.errors import ScheduleError
 
 EXPECTED = "expected an edge such as `0 1` or `0 -> 1` in each line, or a square matrix"
 
-COMMENT = re.compile(r"#(?!N/A|[A-Z/0]+[!?])|\{")
+COMMENT = re.compile(r"#(?!N/A|[A-Z/0]+[!?])|\{|^\s*%")
 """networkx writes the attributes of an edge in braces. The error of a spreadsheet, such as #REF!, is no comment."""
 
-MOST_BYTES, MOST_RANKS = 1 << 29, 1 << 22
+SAYS_DIRECTED = re.compile(r"^(#\s*directed graph|%\s*asym)\b", re.IGNORECASE | re.MULTILINE)
+"""The headers of SNAP and of KONECT."""
+
+MOST_BYTES = 1 << 29
+
+
+class Line(NamedTuple):
+    """The `cells` of a line. `place` and `text` are for errors."""
+
+    cells: list[str]
+    place: str
+    text: str
+    has_arrow: bool
+
+    def error(self) -> ScheduleError:
+        """Return the error that this line is neither an edge nor a row of numbers."""
+        return ScheduleError(f"{self.place}: found {self.text.strip()!r:.60}: {EXPECTED}")
 
 
 def content_of(path: str) -> bytes:
@@ -37,37 +57,106 @@ def content_of(path: str) -> bytes:
 
 @lru_cache(maxsize=16)
 def parsed(content: bytes, source: str) -> Any:
-    """Return the `Round` in a text file, or the array in a .npy file. `source` is the file's name, for errors."""
+    """Return the `Round` in a file, or the array in a .npy file. `source` is the file's name."""
     try:
+        if content.startswith(b"\x1f\x8b"):
+            content = gzip.GzipFile(fileobj=io.BytesIO(content)).read(MOST_BYTES + 1)
+        if len(content) > MOST_BYTES:
+            raise ScheduleError(f"{source}: expected at most {MOST_BYTES >> 20} MiB when it is unpacked")
         if content.startswith(b"\x93NUMPY"):
             import numpy as np
 
             return np.load(io.BytesIO(content), allow_pickle=False)
         text = content.decode("utf-16" if content[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig")
-    except (ValueError, EOFError, MemoryError, SyntaxError) as error:
+    except (ValueError, EOFError, MemoryError, SyntaxError, OSError, zlib.error) as error:
         raise ScheduleError(f"{source}: not a text in UTF-8, nor an array of numbers in .npy ({error})") from None
-    rows, places, arrows = list[list[float]](), list[str](), list[bool]()
+    return read_with_library(text, source) or _of_text(text, source)
+
+
+def _of_text(text: str, source: str) -> Round:
+    """Return the round of a list of edges, or of a matrix."""
+    lines = _without_index(_lines_of(text, source))
+    says_directed = bool(SAYS_DIRECTED.search(text))
+    if _has_names(lines):
+        return _of_named_edges(lines, says_directed)
+    while lines and _is_header(lines[0]):
+        del lines[0]
+    if len(lines) > 1 and len(lines[0].cells) == 1 < len(lines[1].cells) and lines[0].cells[0].isdecimal():
+        del lines[0]  # it counts the nodes, or the edges
+    if not lines:
+        raise ScheduleError(f"{source}: it has no numbers: {EXPECTED}")
+    first = lines[0]
+    for line in lines:
+        if not all(map(_is_number, line.cells)):
+            raise line.error()
+        if len(line.cells) != len(first.cells):
+            counts = f"{len(line.cells)} numbers, but {len(first.cells)} in {first.place}"
+            raise ScheduleError(f"{line.place}: {counts}: {EXPECTED}")
+    rows, places = [list(map(_number, line.cells)) for line in lines], [line.place for line in lines]
+    if len(rows) > 3 and all(row[2:] == [1] for row in rows):  # weights that say nothing
+        rows = [row[:2] for row in rows]
+    if not any(line.has_arrow for line in lines) and not (says_directed and len(rows[0]) == 2):
+        return of_table(rows, source, places)
+    return of_edges(*_directed(list(map(_edge, rows, places)), lines, says_directed))
+
+
+def _lines_of(text: str, source: str) -> list[Line]:
+    """Return the lines that have cells. The first cell is empty where a line begins with a comma or a semicolon."""
+    lines = []
     for number, whole in enumerate(text.splitlines(), 1):
         line = COMMENT.split(whole)[0]
         line = line.replace(",", ".") if ";" in line else line
-        cells = re.findall(r'[^\s,;"]+', line.replace("->", " "))
-        if not cells or not (rows or "#" in line or any(map(_is_number, cells))):  # a header, such as source,target
-            continue
-        places.append(f"{source}:{number}")
-        if not all(map(_is_number, cells)):
-            raise ScheduleError(f"{places[-1]}: found {whole.strip()!r:.60}: {EXPECTED}")
-        if len(rows) == 1 and len(rows[0]) == 1 < len(cells):
-            raise ScheduleError(f"{places[0]}: found one number: {EXPECTED}; if it counts the nodes, delete this line")
-        if rows and len(cells) != len(rows[0]):
-            raise ScheduleError(f"{places[-1]}: {len(cells)} numbers, but {len(rows[0])} in {places[0]}: {EXPECTED}")
-        rows.append([_number(cell) for cell in cells])
-        arrows.append("->" in line)
-    if not rows:
-        raise ScheduleError(f"{source}: it has no numbers: {EXPECTED}")
-    if not any(arrows):
-        return of_table(rows, source, places)
-    edges = list(map(_edge, rows, places))
-    return of_edges(edges + [(b, a) for (a, b), arrow in zip(edges, arrows, strict=True) if not arrow], True)
+        cells = [one.strip('"').strip() for one in re.findall(r'"[^"]*"|[^\s,;"]+', line.replace("->", " "))]
+        if not all(map(_is_number, cells)) and re.search("[,;\t]|->", line):  # names may have spaces
+            cells = [one.strip().strip('"') for one in re.split("[,;\t]|->", line)]
+        if cells := [one for one in cells if one]:
+            corner = [""] if re.match(r'(""|\s*)[,;]', line) else []
+            lines.append(Line([*corner, *cells], f"{source}:{number}", whole, "->" in line))
+    return lines
+
+
+def _without_index(lines: list[Line]) -> list[Line]:
+    """Return lines without empty cells, and without the labels of rows and columns that pandas or R has written.
+
+    A matrix with labels gets the order of its sorted labels.
+    """
+    if not lines or lines[0].cells[0] or not all(line.cells[0] for line in lines[1:]):
+        return [line._replace(cells=list(filter(None, line.cells))) for line in lines]
+    columns, rows = lines[0].cells[1:], lines[1:]
+    labels = [line.cells[0] for line in rows]
+    if sorted(labels) != sorted(columns) or any(len(line.cells) != 1 + len(columns) for line in rows):
+        return [line._replace(cells=line.cells[1:]) for line in rows]
+    by_label, places = dict(zip(labels, rows, strict=True)), {name: at for at, name in enumerate(columns, 1)}
+    order = sorted_nodes(labels)
+    return [by_label[row]._replace(cells=[by_label[row].cells[places[name]] for name in order]) for row in order]
+
+
+def _is_header(line: Line) -> bool:
+    """Return whether a line has only words, such as source,target. The error of a spreadsheet is none."""
+    return "#" not in COMMENT.split(line.text)[0] and not any(map(_is_number, line.cells))
+
+
+def _has_names(lines: list[Line]) -> bool:
+    """Return whether the nodes have names, and not numbers."""
+    return len(lines) > 1 and all(map(_is_header, lines))
+
+
+def _of_named_edges(lines: list[Line], says_directed: bool) -> Round:
+    """Return the round of edges between names. A first line whose names are in no other is a header."""
+    uses = Counter(name for line in lines for name in line.cells)
+    if all(uses[name] == 1 for name in lines[0].cells):
+        lines = lines[1:]
+    for line in (line for line in lines if len(line.cells) != 2):
+        raise line.error()
+    edges, is_directed = _directed([(line.cells[0], line.cells[1]) for line in lines], lines, says_directed)
+    return of_nodes(tuple({name for edge in edges for name in edge}), tuple(edges), is_directed)
+
+
+def _directed(edges: list[Any], lines: list[Line], says_directed: bool) -> tuple[list[Any], bool]:
+    """Return the edges in the directions that arrows or a header give them, and whether the graph is directed."""
+    if any(line.has_arrow for line in lines):
+        return edges + [(b, a) for (a, b), line in zip(edges, lines, strict=True) if not line.has_arrow], True
+    return edges, says_directed and set(edges) != {(b, a) for a, b in edges}
 
 
 def _number(cell: str) -> float:

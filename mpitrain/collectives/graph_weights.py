@@ -14,9 +14,10 @@ Weights are fractions with exact sums, so that a gossip can be proved. Those of 
 import math
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from fractions import Fraction
-from functools import cached_property
+from functools import cached_property, lru_cache
 from hashlib import blake2b
 from typing import Any
 
@@ -31,6 +32,7 @@ GRID = math.lcm(*range(1, 21)) * 10_000
 """Floats become multiples of 1 / GRID, which include thirds, sevenths and decimal fractions."""
 
 SINKHORN_STEPS = 200
+MOST_RANKS = 1 << 22
 
 ROUNDING = 1e-6
 """A rank that keeps less of its value keeps nothing."""
@@ -96,6 +98,30 @@ def of_edges(edges: Iterable[Edge], is_directed: bool, size: int | None = None) 
     degree = Counter(source for source, _ in distinct)
     weights = {(a, b): Fraction(1, 1 + max(degree[a], 0 if is_directed else degree[b])) for a, b in distinct}
     return Round(weights, 1 + max(map(max, edges), default=0) if size is None else size, size is not None)
+
+
+def sorted_nodes(nodes: Collection[Any]) -> list[Any]:
+    """Return nodes in the order of their ranks: sorted, if they have an order. The text "2" comes before "10"."""
+    are_numerals = all(isinstance(node, str) and node.isdecimal() for node in nodes)
+    with suppress(TypeError):
+        return sorted(nodes, key=int if are_numerals else None)
+    return list(nodes)
+
+
+@lru_cache(maxsize=64)
+def of_nodes(nodes: tuple[Any, ...], edges: tuple[tuple[Any, Any], ...], is_directed: bool) -> Round:
+    """Return the round of a graph whose nodes are any names or numbers."""
+    ranks = {node: rank for rank, node in enumerate(sorted_nodes(nodes))}
+    return of_edges(((ranks[a], ranks[b]) for a, b in edges), is_directed, len(nodes))
+
+
+def without_gaps(found: Round) -> Round:
+    """Return a round of edges with its nodes as ranks from 0, in their order. They may count from 1."""
+    ranks = {node: rank for rank, node in enumerate(sorted({node for edge in found.weights for node in edge}))}
+    if found.is_sized or not ranks:
+        return found
+    weights = {(ranks[a], ranks[b]): weight for (a, b), weight in found.weights.items()}
+    return replace(found, weights=weights, size=len(ranks))
 
 
 def of_matrix(rows: Sequence[Sequence[float]], source: str) -> Round:

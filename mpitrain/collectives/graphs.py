@@ -21,7 +21,7 @@ from typing import Any, TypeGuard
 from mpitrain.base.messages.rank_names import numbered
 from mpitrain.collectives.algorithm import Algorithm, whole
 from mpitrain.collectives.graph_files import content_of, of_table, parsed
-from mpitrain.collectives.graph_weights import Edge, Round, both_ways, of_edges, tree_from
+from mpitrain.collectives.graph_weights import Edge, Round, both_ways, of_nodes, tree_from, without_gaps
 from mpitrain.collectives.source_lines import file_of, in_words, line_raised, seen
 from mpitrain.collectives.steps import Step
 from mpitrain.errors import ScheduleError
@@ -215,8 +215,12 @@ def given_graph(graph: Any, lookup: Lookup, is_sampled: bool = True) -> GivenGra
     Of a function of the round, the first ones are made if it `is_sampled`, and else none.
     """
     if not is_function_of_round(graph):
-        source = seen(os.fspath(graph)) if isinstance(graph, str | os.PathLike) else "graph"
-        return GivenGraph(source, _parts(graph, source, lookup))
+        is_file = isinstance(graph, str | os.PathLike)
+        source = seen(os.fspath(graph)) if is_file else "graph"
+        rounds = _parts(graph, source, lookup)
+        if is_file and len(rounds) == 1 and isinstance(rounds[0], Round):  # then each rank has an edge
+            rounds = (without_gaps(rounds[0]),)
+        return GivenGraph(source, rounds)
     later = _Later(graph, lookup)
     parts = [later(number) for number in range(FIRST_ROUNDS if is_sampled else 0)]
     found = GivenGraph(later.name, tuple(parts), later)
@@ -264,7 +268,7 @@ def _parts(graph: Any, source: str, lookup: Lookup) -> tuple[Part, ...]:
     if isinstance(graph, str) or is_function(graph):
         return (lookup(graph),)
     if all(hasattr(graph, name) for name in ("nodes", "edges", "is_directed")):
-        return (_of_nodes(tuple(graph.nodes), tuple(graph.edges()), graph.is_directed()),)
+        return (of_nodes(tuple(graph.nodes), tuple(graph.edges()), graph.is_directed()),)
     for method in ("toarray", "tolist"):  # of SciPy's sparse matrices; of NumPy, PyTorch and CuPy
         graph = getattr(graph, method)() if hasattr(graph, method) else graph
     if isinstance(graph, str | bytes | dict) or not isinstance(graph, Iterable):
@@ -279,13 +283,3 @@ def _parts(graph: Any, source: str, lookup: Lookup) -> tuple[Part, ...]:
 
 
 _of_table = lru_cache(maxsize=64)(of_table)  # a program may give its graph anew in each call, and on each virtual rank
-
-
-@lru_cache(maxsize=64)
-def _of_nodes(nodes: tuple[Any, ...], edges: tuple[tuple[Any, Any], ...], is_directed: bool) -> Round:
-    """Return the round of a graph of networkx. Its nodes are the ranks in sorted order, if they have one."""
-    are_numerals = all(isinstance(node, str) and node.isdecimal() for node in nodes)  # as networkx reads a file
-    with suppress(TypeError):
-        nodes = tuple(sorted(nodes, key=int if are_numerals else None))
-    ranks = {node: rank for rank, node in enumerate(nodes)}
-    return of_edges(((ranks[a], ranks[b]) for a, b in edges), is_directed, len(nodes))

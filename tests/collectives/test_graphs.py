@@ -1,14 +1,18 @@
 """Any graph as a gossip: its weights against networkx and closed forms, and what is refused."""
 
+import gzip
+import io
 import json
 import math
 import re
+import sys
 from fractions import Fraction
 from pathlib import Path
 
 import networkx as nx
 import numpy as np
 import pytest
+from scipy.io import mmwrite
 
 import mpitrain
 from mpitrain import CollectiveMismatch, Network, ScheduleError, UsageError, virtual
@@ -209,6 +213,64 @@ def test_a_file_has_edges_or_a_matrix(tmp_path, form):
     assert gossip_named(str(path)) == gossip_named(path)
 
 
+def written(write, graph, *options, **keywords):
+    """Return the bytes that a function of networkx or SciPy writes."""
+    write(
+        *((graph, file := io.BytesIO()) if write is not mmwrite else (file := io.BytesIO(), graph)),
+        *options,
+        **keywords,
+    )
+    return file.getvalue()
+
+
+def published_forms(graph):
+    """Return a graph of five nodes as files by their names. No file has its nodes in sorted order."""
+    edges, header = list(graph.edges)[::-1], "asym" if graph.is_directed() else "sym"
+    named = type(graph)((TOWNS[a], TOWNS[b]) for a, b in edges)
+    matrix = nx.to_scipy_sparse_array(graph, range(5))
+    snap = f"# {'Directed' if graph.is_directed() else 'Undirected'} graph: g.txt\n# FromNodeId\tToNodeId\n"
+    forms = {
+        "snap.txt.gz": gzip.compress((snap + "".join(f"{10 * a}\t{10 * b}\n" for a, b in edges)).encode()),
+        "out.konect": f"% {header} unweighted\n% 6 5 5\n" + "".join(f"{a + 1} {b + 1} 1\n" for a, b in edges),
+        "labelled.csv": nx.to_pandas_adjacency(named).to_csv(),
+        "towns.gml": written(nx.write_gml, named),
+        "zoo.gml": re.sub(
+            rb'label ".*"',
+            b'label "None"',
+            written(nx.write_gml, nx.from_scipy_sparse_array(matrix, create_using=type(graph))),
+        ),
+        "towns.graphml": written(nx.write_graphml, named),
+        "pattern.mtx": written(mmwrite, matrix, field="pattern"),
+    }
+    if not graph.is_directed():
+        forms["counted.edges"] = "5\n" + "".join(f"{a} {b}\n" for a, b in edges)
+        forms["numbered.csv"] = nx.to_pandas_edgelist(graph).to_csv()
+        forms["towns.csv"] = nx.to_pandas_edgelist(named).to_csv(index=False)
+        forms["kite.adjlist"] = written(nx.write_adjlist, nx.Graph(edges))
+        forms["weights.mtx"] = written(mmwrite, metropolis(graph))
+    return forms
+
+
+TOWNS = ["Aachen", "Bad Ems", "Calw", "Dorsten", "Emden"]
+ONE_WAY = nx.DiGraph([(0, 1), (1, 2), (2, 3), (3, 4), (4, 0), (0, 2)])
+
+
+@pytest.mark.parametrize(
+    ("graph", "weights"), [(KITE, metropolis), (ONE_WAY, push_sum)], ids=["undirected", "directed"]
+)
+def test_a_graph_gives_one_gossip_in_each_form_in_which_graphs_are_published(tmp_path, graph, weights):
+    for name, content in published_forms(graph).items():
+        (tmp_path / name).write_bytes(content if isinstance(content, bytes) else content.encode())
+        np.testing.assert_allclose(proved(tmp_path / name), weights(graph), atol=1e-9, err_msg=name)
+
+
+def test_a_format_of_networkx_names_its_extra(tmp_path, monkeypatch):
+    (tmp_path / "g.gml").write_text("graph [ node [ id 7 ] ]")
+    monkeypatch.setitem(sys.modules, "networkx", None)
+    with pytest.raises(ScheduleError, match=re.escape('g.gml: GML needs networkx: pip install "mpitrain[graphs]"')):
+        gossip_named(tmp_path / "g.gml")
+
+
 def test_an_edited_file_is_another_graph(tmp_path):
     (path := tmp_path / "edges.txt").write_text("0 -> 1\n1->2\n2 0\n")
     assert_close(proved(path), push_sum(ARROWS))
@@ -221,16 +283,20 @@ WRONG_FILES = {
     "0 1\n2 3\n": "g.txt: it is disconnected: no path leads from rank 0 to ranks 2, 3; expected a graph that joins all",
     "0 -> 1\n1 2\n2 3\n": "no path leads from ranks 1-3 to rank 0",
     "0 1\n1 2\n": "g.txt: its edges name 3 ranks, expected 4",
-    "1 2\n2 3\n3 4\n": "g.txt: it has 5 ranks, expected 4; ranks count from 0",
+    "1 2\n2 3\n3 4\n4 5\n": "g.txt: it has 5 ranks, expected 4",
     "0 1\n\n1 x\n": "g.txt:3: found '1 x': expected an edge such as `0 1` or `0 -> 1` in each line, or a square matrix",
     "0 1\n1 2\n2 3 0.5\n": "g.txt:3: 3 numbers, but 2 in ",
-    "4\n0 1\n1 2\n2 3\n": "or a square matrix; if it counts the nodes, delete this line",
+    "a b\nb c d\n": "g.txt:2: found 'b c d': expected an edge",
+    "graph [ node [ id 0 ]": "g.txt: no graph in GML (",
+    "<?xml version='1.0'?><graphml": "g.txt: no graph in GraphML (",
+    "%%MatrixMarket matrix coordinate pattern general\n4 4 9\n1 2\n": "g.txt: no graph in Matrix Market (",
+    "%%MatrixMarket matrix coordinate pattern general\n4 5 1\n1 2\n": "(4 rows and 5 columns), expected",
+    "\x1f\x8b\x08": "g.txt: not a text in UTF-8",
     "#N/A,1\n1,2\n2,3\n3,0\n": "g.txt:1: found '#N/A,1'",
     "0 1\n1 2\n2 -3\n": "g.txt:3: found 2 -3: expected two ranks, counted from 0",
     "0 1\n1 2\n2 1e30\n": "g.txt:3: found 2 1e+30: expected two ranks",
     "0 1 1\n1 2 1\n": "g.txt: found 2 rows of 3 numbers: expected edges of two ranks each, or a square matrix",
     "a,b,weight\n0,1,0.2\n1,2,0.3\n2,3,0.1\n": "rows of three numbers are read as a matrix, and edges take no weights",
-    "1 2\n2 3\n": "expected a graph that joins all ranks; ranks count from 0",
     "0 .5 0 .5\n.5 0 .5 0\n" * 2: "g.txt: it is periodic, so the ranks never agree: a value returns to its rank only "
     "after a multiple of 2 rounds; expected weights above 0 on the diagonal",
     "# nothing\n": "g.txt: it has no numbers",

@@ -202,7 +202,9 @@ MODELS = {
     "llama": Kind(lambda ties: models.pretrained(_llama(ties)[1]), "text", "tensor sequence", parts=5),
     "lora": Kind(lambda ties: models.pretrained(_llama(ties)[1], lora=2), "text", "tensor sequence", parts=5),
     "module": Kind(Speaker, "text", "tensor sequence expert", parts=1),
-    "idle experts": Kind(lambda ties: speaking(ties, Routed(), *pair()), "text", "tensor sequence expert"),
+    "idle experts": Kind(
+        lambda ties: speaking(ties, Block(False), Routed(), *pair()), "text", "tensor sequence expert"
+    ),
     "terms": Kind(lambda ties: speaking(ties, Block(True), *pair(), Block(True)), "text", "tensor"),
     "fields": Kind(Stepper, "fields", "space", parts=1, local_statistics=True),
     "subclasses": Kind(subclasses, "text", "tensor sequence expert"),

@@ -8,6 +8,7 @@ from mpitrain.errors import UsageError
 EXTRAS = {
     "pandas": "tables",
     "openpyxl": "tables",
+    "deltalake": "delta",
     "PIL": "images",
     "h5py": "arrays",
     "zarr": "arrays",

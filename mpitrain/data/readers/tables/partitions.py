@@ -1,6 +1,5 @@
 """Folders as Spark and pandas write them: columns in their names, as in year=2024/0.parquet, and files not in use."""
 
-import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import compress
@@ -9,15 +8,14 @@ from urllib.parse import unquote
 
 import numpy as np
 
-from mpitrain.base.files import parsing
 from mpitrain.data.loading.folders import DELTA_LOG, ending, folders_above
 from mpitrain.data.loading.request import Request
 from mpitrain.data.parsing.text_files import head_of
 from mpitrain.data.readers.tables.cells import Coded
+from mpitrain.data.readers.tables.delta import delta_files, needs_library
 from mpitrain.data.readers.tables.source import Batch, Record, TableFile
 from mpitrain.data.samples.schema import Column
 from mpitrain.data.wording import counted, listed
-from mpitrain.errors import UsageError
 
 MISSING = "__HIVE_DEFAULT_PARTITION__"
 
@@ -54,38 +52,33 @@ def _without_removed(names: Sequence[str], folder: Path) -> list[str]:
     """Return the files without those that a table's log has removed. Raise `UsageError` if that takes a library."""
     for table in folders_above(folder / name for name in names):
         if (table / ".hoodie").is_dir() or any(table.glob("metadata/*.metadata.json")):
-            raise _needs_library(table, "Hudi" if (table / ".hoodie").is_dir() else "Iceberg")
+            raise needs_library(table, "Hudi" if (table / ".hoodie").is_dir() else "Iceberg")
         if (table / DELTA_LOG).is_dir():
-            live, paths = _delta_files(table), ((folder / name).parent.resolve() / Path(name).name for name in names)
+            live, paths = delta_files(table), (_real(folder / name) for name in names)
             is_kept = (path in live or ending(path) != ".parquet" or not path.is_relative_to(table) for path in paths)
             names = list(compress(names, is_kept))
     return list(names)
 
 
-def _delta_files(table: Path) -> set[Path]:
-    """Return the files of the newest version of a Delta table, by its log (PROTOCOL.md of Delta Lake)."""
-    versions = sorted(path for path in (table / DELTA_LOG).glob("*.json") if path.stem.isdigit())
-    live: dict[Path, bool] = {}  # whether all rows of the file count
-    is_plain = bool(versions) and [int(path.stem) for path in versions] == list(range(len(versions)))
-    for version in versions:
-        with parsing(f"{version}: broken log of a Delta table", "expected JSON Lines", KeyError, AttributeError):
-            actions = [json.loads(line) for line in version.read_bytes().splitlines() if line.strip()]
-            for removed in (action["remove"] for action in actions if "remove" in action):
-                live.pop(table / unquote(removed["path"]), None)
-            for added in (action["add"] for action in actions if "add" in action):
-                live[table / unquote(added["path"])] = not added.get("deletionVector")
-            settings = [action["metaData"].get("configuration") or {} for action in actions if "metaData" in action]
-            is_plain &= all(one.get("delta.columnMapping.mode", "none") == "none" for one in settings)
-    if not (is_plain and all(is_whole and path.exists() for path, is_whole in live.items())):
-        raise _needs_library(table, "Delta")
-    return set(live)
+def _real(path: Path) -> Path:
+    """Return a file's path without the links among its folders."""
+    return path.parent.resolve() / path.name
 
 
-def _needs_library(table: Path, format: str) -> UsageError:
-    return UsageError(
-        f"{table}: a table in the format {format}, whose files may hold rows that were deleted or changed, expected "
-        f"plain Parquet; read it with its own library, and save the rows as Parquet"
-    )
+def columns_in_logs(files: Sequence[TableFile]) -> list[dict[str, str]]:
+    """Return for each file of a Delta table the columns that it does not hold, with their value in all its rows.
+
+    These are the partition columns, and as missing ones those that were added to the table after the file was written.
+    """
+    found: list[dict[str, str]] = [{} for _ in files]
+    for table in folders_above(file.path for file in files):
+        if (table / DELTA_LOG).is_dir():
+            live = delta_files(table)
+            inside = {at: live[path] for at, file in enumerate(files) if (path := _real(file.path)) in live}
+            missing = dict.fromkeys((name for at in inside for name in files[at].names), "")
+            for at, partitions in inside.items():
+                found[at] = {name: one for name, one in (missing | partitions).items() if name not in files[at].names}
+    return found
 
 
 class Partition(TableFile):
@@ -119,11 +112,17 @@ class Partition(TableFile):
             yield record | more, place
 
 
-def with_partitions(folder: Path, files: Sequence[tuple[TableFile, int]]) -> list[tuple[TableFile, int]]:
-    """Return the files below `folder`, each beside a number, with the columns that their paths name and they lack."""
+def with_partitions(
+    folder: Path, files: Sequence[tuple[TableFile, int]], logged: Sequence[dict[str, str]]
+) -> list[tuple[TableFile, int]]:
+    """Return the files below `folder`, each beside a number, with the columns that their paths name and they lack.
+
+    `logged` are their `columns_in_logs`.
+    """
     named = []
-    for file, _ in files:
+    for (file, _), of_log in zip(files, logged, strict=True):
         pairs = [step.partition("=")[::2] for step in file.path.relative_to(folder).parts[:-1] if "=" in step]
-        named.append({key: "" if value == MISSING else unquote(value) for key, value in pairs if key not in file.names})
+        own = {key: "" if value == MISSING else unquote(value) for key, value in pairs if key not in file.names}
+        named.append(of_log | own)
     every = {key: sorted({own[key] for own in named if key in own}) for key in {key for own in named for key in own}}
     return [(Partition(file, own, every) if own else file, n) for (file, n), own in zip(files, named, strict=True)]

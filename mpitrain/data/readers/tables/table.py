@@ -18,7 +18,7 @@ from mpitrain.data.readers.tables.cells import as_coded
 from mpitrain.data.readers.tables.columns import MOSTLY, NO_NAME, Profile, profile_of, profile_of_cells
 from mpitrain.data.readers.tables.dates import EXCEL, SHORT_YEAR
 from mpitrain.data.readers.tables.opening import open_files
-from mpitrain.data.readers.tables.partitions import with_partitions
+from mpitrain.data.readers.tables.partitions import columns_in_logs, with_partitions
 from mpitrain.data.readers.tables.prepare import Conversion, Prepared, Reading, identity_of_files, prepare
 from mpitrain.data.readers.tables.rows import Finding, find_summaries, number_columns, sums_of_file
 from mpitrain.data.readers.tables.source import Batch, TableFile
@@ -63,6 +63,9 @@ class Table:
         self._unlabelled: list[TableFile] = []
         self.source = self.files[0][0]
         self._opened = self._without_codes()
+        self._logged = request.once(
+            lambda: columns_in_logs([file for file, _ in self._opened]) if request.path.is_dir() else []
+        )
         run_columns = request.schema.columns if request.schema else ()
         self._as_text = [column.name for column in run_columns if column.kind != "number"]
         files = identity_of_files(request, self.readings([]))
@@ -177,7 +180,7 @@ class Table:
             if places:
                 self.files[at] = WithPoints(self.files[at][0], places), self.files[at][1]
         if self.request.path.is_dir():
-            self.files = with_partitions(self.request.path, self.files)
+            self.files = with_partitions(self.request.path, self.files, self._logged)
         self._places.clear()
 
     def _commas(self, chosen: Sequence[int]) -> list[list[int]]:
