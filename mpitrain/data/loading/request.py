@@ -39,6 +39,7 @@ class Options:
     separator: str | None = None
     decimal: str | None = None
     encoding: str | None = None
+    token_bits: int | None = None
     header: int | None = None
     dates: str | None = None
     sheet: str | None = None

@@ -24,8 +24,9 @@ from mpitrain.data.readers.tables import opening
 from mpitrain.data.readers.tables.cells import number
 from mpitrain.data.readers.tables.layout import SEPARATORS, SPACES
 from mpitrain.data.tasks import function_named
-from mpitrain.data.text.corpus import is_llm_c, not_prose, syntax_in
+from mpitrain.data.text.corpus import not_prose, syntax_in
 from mpitrain.data.text.syntax import ARFF, JSON, LIBSVM, MARKUP, TABLE
+from mpitrain.data.text.token_files import has_token_header
 from mpitrain.errors import UsageError
 
 MAGIC = {
@@ -178,7 +179,7 @@ def _of_file(request: Request, path: Path) -> str:
         if by_ending == "table" or name.startswith((b"[Content_Types]", b"xl/", b"docProps", b"_rels")):
             return "table"
         raise UsageError(f"{path}: a zip archive, expected a .npz or xlsx file; unpack it, and give the folder")
-    if is_llm_c(head):
+    if has_token_header(head):
         return "tokens"
     if head[:4] + head[8:12] == b"RIFFWAVE":
         return "sounds"

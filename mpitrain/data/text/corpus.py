@@ -2,9 +2,6 @@
 
 Plain files are read where they are. What must be unpacked, decoded or tokenized goes to the cache. Texts in the column
 of a table are read by `readers/tables/read.py`.
-
-Token files are those of nanoGPT (uint16, and nothing else) and of llm.c, which have a header of 256 int32: a magic
-number, a version and the number of tokens.
 """
 
 import hashlib
@@ -40,16 +37,12 @@ from mpitrain.data.samples.preprocessing import for_schema
 from mpitrain.data.samples.protocols import Converted, Rows
 from mpitrain.data.samples.schema import Column, Schema
 from mpitrain.data.text.syntax import BINARY, JSON, NUMBERS, TABLE, syntax_of
+from mpitrain.data.text.token_files import TokenLayout, mapped_tokens, token_layouts
 from mpitrain.data.text.tokenizer import Bytes, ModelTokenizer, tokenizer_for
 from mpitrain.data.text.whole_text import MaskedText, check_room_for_text, framed
 from mpitrain.data.text.windows import HELD_OUT, SEQUENCE, Files, Memory, Source, Text, Tokens, checked
-from mpitrain.data.wording import counted
 from mpitrain.errors import UsageError
 
-LLM_C = {20240520: "<u2", 20240801: "<u4"}
-"""The magic numbers of llm.c's token files, for GPT-2 and Llama 3, and the type of their tokens."""
-
-LLM_C_HEADER = 1024  # bytes
 LONGEST = {"bytes": 512, "tokens": 256}  # of a text with a label, unless --sequence asks for more
 MODEL_SEQUENCE = 256  # tokens of a window for a published model, unless the text is short
 SHORTEST = 8  # tokens of such a window, unless --sequence asks for fewer
@@ -317,11 +310,6 @@ def _recut(blocks: Iterable[str]) -> Iterator[str]:
 # Token files.
 
 
-def is_llm_c(head: bytes) -> bool:
-    """Return whether a file that begins so is a token file of llm.c."""
-    return int.from_bytes(head[:4], "little") in LLM_C
-
-
 def read_tokens(request: Request) -> Text:
     """Read a token file, or a folder of such .bin files."""
     check_kind(request, "text")
@@ -332,7 +320,10 @@ def read_tokens(request: Request) -> Text:
         return in_parts(names, request.note, request.rules) if request.purpose == "train" else [names]
 
     parts = request.once(files)
-    arrays = {name: _mapped_tokens(path / name) for part in parts for name in part}
+    names, of_model = [name for part in parts for name in part], getattr(request.preprocessing, "vocabulary", 0)
+    largest = max(request.schema.vocabulary if request.schema else 0, tokenizer.vocabulary, of_model or 0)
+    layouts = request.once(lambda: token_layouts([path / name for name in names], request.options.token_bits, largest))
+    arrays = {name: mapped_tokens(path / name, TokenLayout(*one)) for name, one in zip(names, layouts, strict=True)}
 
     def highest(draft: Draft) -> list[Any]:
         def task(piece: tuple[str, int]) -> tuple[int, str]:
@@ -341,7 +332,7 @@ def read_tokens(request: Request) -> Text:
         pieces = [(name, start) for name, ids in arrays.items() for start in range(0, len(ids), 16 * BLOCK)]
         return list(max(request.team.map("looking at the tokens", task, pieces)))
 
-    most, name = request.prepared(["highest token", parts], highest).about
+    most, name = request.prepared(["highest token", parts, layouts], highest).about
     known = (request.schema.vocabulary or 256) if request.schema else tokenizer.vocabulary
     whose = "the run's" if request.schema else "the tokenizer's" if known else "a tokenizer's"
     if request.schema is None and request.preprocessing is not None and request.preprocessing.vocabulary:
@@ -355,21 +346,6 @@ def read_tokens(request: Request) -> Text:
         )
     held = sum(len(arrays[name]) for name in parts[1]) if parts[1:] else None
     return windows(request, Tokens(list(arrays.values())), tokenizer, held, known or most + 1)
-
-
-def _mapped_tokens(path: Path) -> np.ndarray:
-    nbytes, head = size(path, "a token file"), head_of(path, 12).ljust(12, b"\0")
-    if is_llm_c(head):
-        magic, _, count = np.frombuffer(head, "<i4").tolist()
-        dtype, start = np.dtype(LLM_C[magic]), LLM_C_HEADER
-    else:
-        dtype, start, count = np.dtype("<u2"), 0, max(1, nbytes // 2)
-    if count < 1 or nbytes != start + count * dtype.itemsize:
-        raise UsageError(
-            f"{path}: {nbytes:,} bytes, expected {start + count * dtype.itemsize:,} for {counted(count, 'token')} of "
-            f"{dtype.name}; is it a whole token file of nanoGPT or llm.c?"
-        )
-    return np.asarray(np.memmap(path, dtype, "r", start, (count,)))
 
 
 # Texts with labels.

@@ -171,6 +171,13 @@ class FileOptions:
     encoding: str | None = option(
         FILES, None, "Encoding of a text file that is not UTF-8, such as windows-1252 or cp1251.", resume=OnResume.FREE
     )
+    token_bits: int | None = option(
+        FILES,
+        None,
+        "Bits of each token in a .bin file without a header or an index: 16, 32 or 64.",
+        Range("16, 32 or 64", lambda bits: bits in (16, 32, 64)),
+        resume=OnResume.FREE,
+    )
     header: int | None = option(
         FILES,
         None,

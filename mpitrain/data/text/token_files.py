@@ -1,0 +1,130 @@
+"""Where the tokens of a .bin file begin, and how wide they are. All are little-endian.
+
+llm.c      a header of 256 int32: a magic number, which says the type; a version; the number of tokens
+Megatron   only tokens. NAME.idx beside it begins with MMIDIDX, two zeros, 8 bytes of version, and the type's code
+lit-gpt    a header of 24 bytes: LITPKDS, 8 bytes of version, the same code, and the number of tokens
+litdata    as litgpt writes it now: a uint32 n, and n + 1 offsets. index.json has the type and the number of tokens
+nanoGPT    only tokens, of 16 bits. Others write 32 or 64 bits in the same way
+"""
+
+import json
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+
+from mpitrain.base.files import parsing, read, size
+from mpitrain.data.parsing.text_files import head_of
+from mpitrain.data.wording import counted
+from mpitrain.errors import UsageError
+
+BITS = (16, 32, 64)
+LLM_C = {20240520: 2, 20240801: 4}
+"""The bytes of a token by llm.c's magic number: for GPT-2, and for Llama 3."""
+
+BY_CODE = {1: 1, 2: 1, 3: 2, 4: 4, 5: 8, 8: 2}
+"""The same by the code of an integer type, for Megatron and lit-gpt."""
+
+BY_FORMAT = {
+    **{
+        f"no_header_tensor:{code}": nbytes
+        for code, nbytes in {11: 1, 13: 2, 14: 2, 15: 4, 16: 4, 17: 8, 18: 8, 20: 2}.items()
+    },
+    **{f"no_header_numpy:{code}": nbytes for code, nbytes in enumerate((1, 2, 4, 8) * 2)},
+}
+"""The same by litdata's `data_format`."""
+
+LOOKED_AT = 1 << 18  # bytes at the beginning of a file without a header
+
+
+class TokenLayout(NamedTuple):
+    """The bytes of one token, the bytes before the first, and their number if the file's `writer` says it."""
+
+    writer: str
+    itemsize: int
+    start: int = 0
+    stated: int | None = None
+
+
+def has_token_header(head: bytes) -> bool:
+    """Return whether a file that begins so is a token file of llm.c or lit-gpt."""
+    return int.from_bytes(head[:4], "little") in LLM_C or head.startswith(b"LITPKDS")
+
+
+def token_layouts(paths: list[Path], bits: int | None, vocabulary: int) -> list[TokenLayout]:
+    """Return the layout of each file. One that says nothing has tokens of so many `bits`; by default of 16.
+
+    Raises:
+        UsageError: A header or an index is wrong. Or the tokens are evidently wider, though neither `bits` nor a
+            `vocabulary` that 16 bits cannot hold says so.
+    """
+    if bits not in (None, *BITS):
+        raise UsageError(f"--token-bits {bits}: expected 16, 32 or 64")
+    chunks = {path: one for folder in {path.parent for path in paths} for path, one in _litdata(folder).items()}
+    return [chunks.get(path) or _declared(path) or _bare(path, bits, vocabulary) for path in paths]
+
+
+def mapped_tokens(path: Path, layout: TokenLayout) -> np.ndarray:
+    """Return the tokens of a file, as unsigned numbers, without reading them. Raise `UsageError` if it is not whole."""
+    nbytes, (writer, itemsize, start, stated) = size(path, "a token file"), layout
+    count = max(1, (nbytes - start) // itemsize) if stated is None else stated
+    if count < 1 or nbytes != start + count * itemsize:
+        raise UsageError(
+            f"{path}: {nbytes:,} bytes, expected {start + count * itemsize:,} for {counted(count, 'token')} of "
+            f"uint{8 * itemsize}; is it a whole token file of {writer}?"
+        )
+    return np.asarray(np.memmap(path, f"<u{itemsize}", "r", start, (count,)))
+
+
+def _declared(path: Path) -> TokenLayout | None:
+    """Return the layout that a file's header or its Megatron index gives; None if it has neither."""
+    head = head_of(path, 24).ljust(24, b"\0")
+    magic, _, count = np.frombuffer(head[:12], "<i4").tolist()
+    if magic in LLM_C:
+        return TokenLayout("llm.c", LLM_C[magic], 1024, count)
+    if head.startswith(b"LITPKDS"):
+        return TokenLayout("lit-gpt", _by_code(path, head[15]), 24, int.from_bytes(head[16:], "little"))
+    if (index := path.with_suffix(".idx")).is_file() and (head := head_of(index, 18)).startswith(b"MMIDIDX"):
+        return TokenLayout("Megatron", _by_code(index, head.ljust(18, b"\0")[17]))
+    return None
+
+
+def _by_code(path: Path, code: int) -> int:
+    if code not in BY_CODE:
+        raise UsageError(f"{path}: tokens of the type with the code {code}, expected integers")
+    return BY_CODE[code]
+
+
+def _litdata(folder: Path) -> dict[Path, TokenLayout]:
+    """Return the layouts of the chunks that litdata's index of a folder names; none if it has no such index."""
+    if not (index := folder / "index.json").is_file() or b'"chunk' not in head_of(index):
+        return {}
+    expected = "expected one sequence of tokens in each item, as written with litdata's TokensLoader"
+    with parsing(f"{index}: no index of tokens", expected, KeyError, TypeError):
+        content = json.loads(read(index, "an index"))
+        (itemsize,) = (BY_FORMAT[name] for name in content["config"]["data_format"])
+        return {
+            folder / one["filename"]: TokenLayout("litdata", itemsize, 4 * (one["chunk_size"] + 2), int(one["dim"]))
+            for one in content["chunks"]
+        }
+
+
+def _bare(path: Path, bits: int | None, vocabulary: int) -> TokenLayout:
+    """Return the layout of a file that has only tokens."""
+    if bits is None and (bits := _evident_bits(head_of(path, LOOKED_AT))) > 16 and vocabulary <= 1 << 16:
+        raise UsageError(
+            f"{path}: its tokens seem to have {bits} bits, expected 16 in a file without a header; say which it is "
+            f"with --token-bits {bits} or --token-bits 16"
+        )
+    return TokenLayout("nanoGPT or llm.c", bits // 8)
+
+
+def _evident_bits(head: bytes) -> int:
+    """Return the bits of the tokens that a file begins with: more than 16 if every second 16 bits are nearly 0."""
+    parts = np.frombuffer(head, "<u2", len(head) // 8 * 4).reshape(-1, 4).astype(int)
+    if len(parts) < 16:
+        return 16
+    low, high = parts[:, ::2].max(), parts[:, 1::2].max()
+    if low <= 255 * high or high >= 16:  # no vocabulary has a million tokens
+        return 16
+    return 32 if parts[:, 2:].any() else 64

@@ -1,0 +1,90 @@
+"""A token file gives its tokens, whatever their width; or it is refused with a line that names the width."""
+
+import json
+import struct
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from published import write_model
+from refusals import refused
+
+from mpitrain.data import load, preprocessing_of
+
+WIDE = np.random.default_rng(0).integers(0, 128_256, 1003)
+
+
+def tokens_in(path, **options):
+    """Return the tokens of the first window."""
+    return load(path, sequence=64, **options).batch(np.array([0]))[0][0].tolist()
+
+
+def write_megatron(folder, tokens):
+    tokens.tofile(folder / "web_text_document.bin")
+    code = {"uint16": 8, "int32": 4}[tokens.dtype.name]
+    (folder / "web_text_document.idx").write_bytes(b"MMIDIDX\0\0" + struct.pack("<QBQQ", 1, code, 1, 2) + bytes(28))
+
+
+def write_packed(folder, tokens):
+    code = {"uint16": 8, "int32": 4}[tokens.dtype.name]
+    (folder / "web_0000.bin").write_bytes(b"LITPKDS" + struct.pack("<QBQ", 1, code, len(tokens)) + tokens.tobytes())
+
+
+def write_litdata(folder, tokens):
+    """Two items, as `litdata.optimize` writes them with a `TokensLoader`."""
+    header = np.array([2, 16, 16 + 500 * tokens.itemsize, 16 + tokens.nbytes], "<u4")
+    (folder / "chunk-0-0.bin").write_bytes(header.tobytes() + tokens.tobytes())
+    chunk = {"chunk_bytes": 16 + tokens.nbytes, "chunk_size": 2, "dim": len(tokens), "filename": "chunk-0-0.bin"}
+    config = {"data_format": [f"no_header_tensor:{ {'uint16': 20, 'int32': 16}[tokens.dtype.name] }"]}
+    (folder / "index.json").write_text(json.dumps({"chunks": [chunk], "config": config}))
+
+
+def write_llm_c(folder, tokens):
+    header = np.zeros(256, "<i4")
+    header[:3] = (20240520, 1, len(tokens)) if tokens.itemsize == 2 else (20240801, 7, len(tokens))
+    (folder / "web_000001.bin").write_bytes(header.tobytes() + tokens.tobytes())
+
+
+@pytest.mark.parametrize("dtype", ["uint16", "int32"])
+@pytest.mark.parametrize("write", [write_megatron, write_packed, write_litdata, write_llm_c])
+def test_a_header_or_an_index_gives_the_type(tmp_path, write, dtype):
+    write(tmp_path, tokens := WIDE.astype(dtype))
+    (file,) = tmp_path.glob("*.bin")
+    assert tokens_in(tmp_path) == tokens_in(file) == tokens[:64].tolist()
+    file.write_bytes(file.read_bytes()[:-1])
+    assert "; is it a whole token file of " in refused(load, file)
+
+
+@pytest.mark.parametrize("vocabulary", [4, 256, 50_257, 128_256, 262_144])
+@pytest.mark.parametrize("bits", [32, 64])
+def test_a_bare_file_with_wider_tokens_needs_their_width(tmp_path, bits, vocabulary):
+    (tokens := np.random.default_rng(0).integers(0, vocabulary, 1003)).astype(f"<i{bits // 8}").tofile(
+        tmp_path / "a.bin"
+    )
+    assert f"seem to have {bits} bits, expected 16 in a file without a header" in refused(load, tmp_path / "a.bin")
+    assert tokens_in(tmp_path / "a.bin", token_bits=bits) == tokens[:64].tolist()
+    assert tokens_in(tmp_path / "a.bin", token_bits=16)[:2] == [tokens[0] % 65536, tokens[0] // 65536]
+
+
+@pytest.mark.parametrize("vocabulary", [2, 4, 65, 256, 50_257])
+def test_a_bare_file_of_16_bits_is_read_however_small_its_tokens_are(tmp_path, vocabulary):
+    (tokens := np.random.default_rng(0).zipf(1.5, 1003) % vocabulary).astype("<u2").tofile(tmp_path / "a.bin")
+    assert tokens_in(tmp_path / "a.bin") == tokens[:64].tolist()
+
+
+@pytest.mark.parametrize("dtype", ["<u2", "<u4"])
+def test_a_large_vocabulary_needs_no_option(tmp_path, dtype):
+    (tokens := WIDE.astype(dtype)).tofile(tmp_path / "a.bin")
+    model = replace(
+        preprocessing_of(write_model(tmp_path / "tiny", "llama"), "next token"), vocabulary=128_256, positions=64
+    )
+    assert tokens_in(tmp_path / "a.bin", preprocessing=model) == tokens[:64].tolist()
+
+
+def test_the_command_keeps_the_width_for_a_resume_and_for_eval(here, tmp_path):
+    (WIDE % 300).astype("<u4").tofile(tmp_path / "a.bin")
+    first = "--data", "a.bin", "--sequence", 8, "--steps", 1, "--folder", "run"
+    assert here(*first)[0] == 2
+    for command in ((*first, "--token-bits", 32), ("--resume", "run", "--steps", 2), ("eval", "run")):
+        code, _, errors = here(*command)
+        assert code == 0, errors
