@@ -75,9 +75,7 @@ def test_a_bare_file_of_16_bits_is_read_however_small_its_tokens_are(tmp_path, v
 @pytest.mark.parametrize("dtype", ["<u2", "<u4"])
 def test_a_large_vocabulary_needs_no_option(tmp_path, dtype):
     (tokens := WIDE.astype(dtype)).tofile(tmp_path / "a.bin")
-    model = replace(
-        preprocessing_of(write_model(tmp_path / "tiny", "llama"), "next token"), vocabulary=128_256, positions=64
-    )
+    model = replace(preprocessing_of(write_model(tmp_path / "tiny", "llama"), "next token"), vocabulary=128_256)
     assert tokens_in(tmp_path / "a.bin", preprocessing=model) == tokens[:64].tolist()
 
 
