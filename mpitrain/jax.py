@@ -26,15 +26,19 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax._src import callback, core, dispatch, effects  # JAX has no public way to order the calls of a primitive
-from jax.experimental import io_callback
-from jax.extend.core import Primitive
-from jax.interpreters import ad, batching, mlir
 
 from mpitrain.engines.watch.sites import LIBRARIES
 from mpitrain.engines.watch.whereabouts import NO_WAIT
 from mpitrain.errors import UsageError
 from mpitrain.world import World
+
+if jax.__version_info__ < (0, 7):
+    raise UsageError(f'mpitrain.jax: JAX {jax.__version__}, expected 0.7 or later; pip install --upgrade "jax>=0.7"')
+
+from jax._src import callback, core, dispatch, effects  # JAX has no public way to order the calls of a primitive
+from jax.experimental import io_callback
+from jax.extend.core import Primitive
+from jax.interpreters import ad, batching, mlir
 
 __all__ = ["all_gather", "pmean", "psum"]
 

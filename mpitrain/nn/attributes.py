@@ -249,18 +249,6 @@ def _has_spawned(seeds: Any) -> bool:
     return isinstance(seeds, np.random.SeedSequence) and seeds.n_children_spawned > 0
 
 
-def seed_generator(generator: Any, seed: int) -> None:
-    """Seed anything that has a `generator_state`."""
-    if isinstance(generator, np.random.Generator):
-        generator.bit_generator.state = type(generator.bit_generator)(seed).state
-    elif isinstance(generator, np.random.SeedSequence):
-        np.random.SeedSequence.__init__(generator, seed)
-    elif isinstance(generator, np.random.RandomState):
-        generator.set_state(getattr(np.random, generator_state(generator)["bit_generator"])(seed).state)
-    else:
-        (getattr(generator, "manual_seed", None) or generator.seed)(seed)
-
-
 def set_generator_state(generator: Any, state: Any) -> None:
     """Give a generator a state that `generator_state` has returned."""
     if isinstance(generator, np.random.Generator):
@@ -280,12 +268,18 @@ def set_generator_state(generator: Any, state: Any) -> None:
 
 def _reseed(generator: Any, salt: int) -> None:
     """Seed a generator by its own state and a `salt`, so that it does not repeat the numbers that it had given."""
-    seed = int(digest_of([generator_state(generator), salt]), 16)
+    seed_generator(generator, int(digest_of([generator_state(generator), salt]), 16))
+
+
+def seed_generator(generator: Any, seed: int) -> None:
+    """Seed anything that has a `generator_state`."""
     if isinstance(generator, np.random.Generator):
         bits = type(generator.bit_generator)(seed)
         set_generator_state(generator, {**bits.state, "seeds": np.random.SeedSequence(seed).state})
     elif isinstance(generator, np.random.SeedSequence):
         set_generator_state(generator, np.random.SeedSequence(seed).state)
+    elif isinstance(generator, np.random.RandomState) and generator_state(generator)["bit_generator"] != "MT19937":
+        generator.set_state(getattr(np.random, generator_state(generator)["bit_generator"])(seed).state)
     else:
         getattr(generator, "manual_seed", generator.seed)(seed % 2**32)
 

@@ -157,7 +157,7 @@ class Generators:
     def seed_own(self, seed: int) -> None:
         """Give those that are not global a state that depends only on a `seed`, and on their order."""
         for number, (generator, _) in enumerate(self._own):
-            seed_generator(generator, (seed + number) % 2**32)
+            seed_generator(generator, seed + number)
 
     def put_back(self) -> None:
         """Give all their earlier states."""

@@ -29,7 +29,7 @@ from mpitrain.torch.engine import ENGINE, WORLD
 from mpitrain.torch.group import Group
 from mpitrain.torch.order import order_callbacks
 from mpitrain.torch.outside import BEFORE_MEETING
-from mpitrain.torch.store import JobStore
+from mpitrain.torch.store import JobStore, add_queues_and_list_keys
 from mpitrain.torch.versions import HAS_BACKEND_REGISTRY
 
 _SERVED = {"mpitrain"}
@@ -74,6 +74,7 @@ def register() -> None:
     os.environ.setdefault("TORCH_NCCL_DUMP_ON_TIMEOUT", "0")
     dist.Backend.register_backend("mpitrain", create, extended_api=True, devices=["cpu"])
     _meet_over_mpi()
+    add_queues_and_list_keys()
     order_callbacks(ENGINE.soon)
     vars(dist)["breakpoint"] = partial(_breakpoint, Counter())
 

@@ -182,6 +182,7 @@ def test_the_ranks_meet_without_a_port_in_a_store_like_pytorchs(ranks, per_node,
     found = results(ranks, "torch_store.py", tmp_path)
     assert found["new ports"] == []
     assert (found["tickets"], found["winners"]) == (list(range(1, 20 * (ranks - 1) + 1)), 1)
+    assert found["empty"] and found["work"] == list(range(ranks))
     assert found["late"].endswith("never']: wait timeout after 0.05 seconds")
 
 

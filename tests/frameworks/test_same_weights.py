@@ -52,3 +52,9 @@ def test_the_example_learns():
     assert len(one) == 5
     assert float(two[-1].split()[-2]) > 75  # percent of ten kinds of clothes
     assert abs(float(one[-1].split()[-2]) - float(two[-1].split()[-2])) < 2
+
+
+def test_an_old_jax_is_named():
+    program = "import jax; jax.__version__, jax.__version_info__ = '0.6.2', (0, 6, 2); import mpitrain.jax"
+    errors = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True).stderr
+    assert "mpitrain.jax: JAX 0.6.2, expected 0.7 or later" in errors

@@ -44,11 +44,14 @@ def outcomes(store, seed):
         key, one, other = draw.choice("abc"), str(draw.randrange(3)), str(draw.randrange(3))
         calls = [("set", key, one), ("check", [key, "a"]), ("compare_set", key, one, other), ("delete_key", key)]
         calls += [("add", key, 2), ("append", "text", one), ("multi_set", [key, "b"], [one, other])]
+        calls += [("queue_push", "jobs", one), ("queue_len", "jobs")]
+        if store.queue_len("jobs"):
+            calls += [("queue_pop", "jobs"), ("queue_pop", "jobs", False), ("wait", ["jobs"])]
         if store.check([key]):
             calls += [("get", key), ("multi_get", [key]), ("wait", [key], timedelta(milliseconds=1))]
         name, *arguments = draw.choice(calls)
         results.append(getattr(store, name)(*arguments))
-    return results
+    return results, sorted(store.list_keys())
 
 
 dist.init_process_group("mpitrain")
@@ -72,6 +75,15 @@ try:
     store.wait(["never"], timedelta(milliseconds=50))
 except dist.DistStoreError as error:
     found["late"] = str(error)
+try:
+    store.queue_pop("empty", block=False)
+except dist.QueueEmptyError:
+    found["empty"] = True
+if world.rank == 0:
+    time.sleep(0.1)  # the others wait meanwhile
+    for number in range(world.size):
+        store.queue_push("work", str(number))
+found["work"] = sorted(comm.allgather(int(store.queue_pop("work"))))
 if world.rank:
     tickets = [store.add("tickets", 1) for _ in range(20)]
     comm.send(tickets, 0)

@@ -111,7 +111,8 @@ def _litdata(folder: Path) -> dict[Path, TokenLayout]:
 
 def _bare(path: Path, bits: int | None, vocabulary: int) -> TokenLayout:
     """Return the layout of a file that has only tokens."""
-    if bits is None and (bits := _evident_bits(head_of(path, LOOKED_AT))) > 16 and vocabulary <= 1 << 16:
+    is_told, bits = bits is not None, bits or _evident_bits(head_of(path, LOOKED_AT))
+    if not is_told and bits > 16 and vocabulary <= 1 << 16:
         raise UsageError(
             f"{path}: its tokens seem to have {bits} bits, expected 16 in a file without a header; say which it is "
             f"with --token-bits {bits} or --token-bits 16"

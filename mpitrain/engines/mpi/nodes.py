@@ -1,8 +1,6 @@
 """Where the ranks are: on which hosts, what was measured there, and the engines that reach them."""
 
 import os
-import platform
-import threading
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
@@ -12,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.engines.fence import fence_without_mpi
 from mpitrain.engines.mpi.library import library_version
 from mpitrain.engines.mpi.link import link_of
 from mpitrain.engines.mpi.progress_thread import DRIVER, WORKS
@@ -106,26 +105,15 @@ def mismatch_among(comm: MPI.Intracomm) -> Mismatch:
 
 @cache
 def _fence() -> Callable[[], object]:
-    """Return a full memory barrier for Python."""
-    if platform.machine() == "x86_64":  # where taking a lock is one; and Open MPI may print errors for a window
-        return lambda: threading.Lock().acquire()
-    if platform.machine() == "aarch64":  # a site's choice of OMPI_MCA_osc may have no shared windows
-        return _fence_on_arm
+    """Return a full memory barrier for Python.
+
+    A window's comes last: Open MPI may print errors for one, and a site's OMPI_MCA_osc may have no shared windows.
+    """
+    if (fence := fence_without_mpi()) is not None:
+        return fence
     window = MPI.Win.Allocate_shared(1, 1, comm=MPI.COMM_SELF)
     window.Lock_all(MPI.MODE_NOCHECK)
     return window.Sync
-
-
-def _fence_on_arm() -> None:
-    """Order all earlier accesses to memory before all later ones, on ARMv8.
-
-    Earlier accesses stay before a release, and later ones after an acquire. ARMv8 also keeps a release before an
-    acquire that follows it, so the pair is a full barrier. POWER does not promise that.
-    """
-    lock = threading.Lock()
-    lock.acquire()
-    lock.release()
-    lock.acquire()
 
 
 # What a world knows when it chooses: its place, and what was measured there. Read by rank 0, alike on all ranks.

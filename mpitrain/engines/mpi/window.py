@@ -18,6 +18,7 @@ import numpy as np
 from mpitrain.base.messages.sizes import format_size
 from mpitrain.base.process.children import disable, in_children
 from mpitrain.engines.buffers import flat
+from mpitrain.engines.fence import fence_without_mpi
 from mpitrain.engines.mpi import messages
 from mpitrain.engines.mpi.long_gets import PIECE, LongGets
 from mpitrain.engines.mpi.messages import as_bytes, counted
@@ -116,7 +117,12 @@ class MPIWindow(Window):
         ATTENDANT.add((self, "owner"), duty)
 
     def _fence(self) -> None:
-        self._win.Sync()
+        if MANY_THREADS:
+            self._win.Sync()
+        elif (fence := fence_without_mpi()) is not None:  # a duty runs in a second thread
+            fence()
+        else:
+            raise UsageError("a server calls MPI from a second thread here: expected MPI4PY_RC_THREAD_LEVEL=multiple")
 
     def reach(self, peer: int) -> np.ndarray | None:
         return None if (memory := self._reached[peer]) is None else copied_at_fork(memory)

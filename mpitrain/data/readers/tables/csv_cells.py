@@ -26,6 +26,8 @@ from mpitrain.data.samples.schema import Column
 from mpitrain.data.wording import counted, shortened
 from mpitrain.errors import UsageError
 
+pa.enable_signal_handlers(False)  # else it takes SIGTERM and SIGINT while it reads, and the run cannot save at them
+
 NUMBER, TEXT = pa.float64(), pa.dictionary(pa.int32(), pa.string())
 NO_NUMBER = ["", "NA", "N/A", "n/a", "#N/A", "null", "NULL", "None", "?", "-"]  # the usual ones of `cells.MISSING`
 QUOTED = rb'"(?:[^"]++|"")*+"'
