@@ -22,6 +22,7 @@ from mpitrain.inference.frozen_network import check_finite
 from mpitrain.inference.trained import saved_network, saved_run, weights_of
 from mpitrain.models import Pretrained
 from mpitrain.models.published.export import check_base, save_pretrained
+from mpitrain.nn.layer_attributes import for_a_file, refuse_lacking
 from mpitrain.nn.layers.lora import share_adapters
 from mpitrain.nn.notes import annotate
 from mpitrain.training.store.checkpoint import newest_in, read_schema, verify
@@ -177,7 +178,8 @@ def _export(run: Path, output: Path, layout: Layout, best: bool) -> int:
     arrays: Mapping[str, np.ndarray]
     if layout == "mpitrain":
         saved = newest_in(run)
-        arrays, schema = weights_of(run, saved, best)[0], schema_of_run(saved, saved.origin.samples)
+        arrays, schema = for_a_file(weights_of(run, saved, best)[0]), schema_of_run(saved, saved.origin.samples)
+        refuse_lacking(arrays)
     else:
         from mpitrain.inference.onnx.export import random_samples
         from mpitrain.nn import in_torch

@@ -8,7 +8,7 @@ import numpy as np
 
 from mpitrain.base.process.ownership import is_ours
 from mpitrain.engines.agreement import first_rank
-from mpitrain.errors import UsageError
+from mpitrain.errors import FAILURES, UsageError
 from mpitrain.nn.container import descendants
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.program_state import reachable, state_put_back
@@ -74,7 +74,7 @@ class Comparison:
         with state_put_back(self._model) as state, np.errstate(all="ignore"):
             try:
                 found = outputs(*seeded_inputs(self._trial["inputs"]))
-            except Exception:  # as by a new assertion about the inputs
+            except FAILURES:  # as by a new assertion about the inputs
                 found = None
             has_reading = found is not None and not state.generators.have_drawn()
         if first_rank(world, not has_reading) is not None:

@@ -8,6 +8,7 @@
 It follows lists, tuples, sets, deques, dicts and objects of the program's classes. Anything else, such as a file or a
 layer, is *foreign*: only its place is noted, and `restored` leaves there what the program has put there. So
 is a large container, such as a corpus or a vocabulary, for as long as a watch finds in it what it had at first.
+Once that has changed, it may be stored by columns (columns.py).
 """
 
 import gc
@@ -40,13 +41,16 @@ from mpitrain.base.array import namespace, to_host
 from mpitrain.base.files.tensor_files import dtype_named
 from mpitrain.base.messages.secrets import SHORTEST, is_secret, without_secrets
 from mpitrain.base.process.ownership import Owner, is_ours, owner_of, package_of
+from mpitrain.nn.columns import PLAIN, by_rows, column_of, with_items
 from mpitrain.nn.layer import Layer
 from mpitrain.ops.tape.traced import Traced, constant
 
 MISSING: Any = object()
 """Stands for an attribute that is not there, or that cannot be made again."""
 
-PLAIN = (type(None), bool, int, float, str)
+OWN = {"kind": "own"}
+"""The tree of a value that is left to the program, whatever its class is."""
+
 HALVES = ("float16", "bfloat16")
 CONTAINERS = (dict, list, deque, set, frozenset, tuple)
 LARGE = 256  # items of a container
@@ -118,9 +122,14 @@ def _without_places(tree: Any) -> Any:
     return {key: _without_places(one) for key, one in tree.items() if key not in omitted}
 
 
+@lru_cache(maxsize=1 << 18)
+def _has_secret(name: str, text: str) -> bool:
+    return without_secrets(text, name) != text
+
+
 def has_secret(name: str, text: str) -> bool:
     """Return whether a text of this `name` holds a secret. A long one is data, and only its name is judged."""
-    return is_secret(name, text) if len(text) > LONG else without_secrets(text, name) != text
+    return is_secret(name, text) if len(text) > LONG else _has_secret(name, text)
 
 
 def _is_password(name: str, text: str) -> bool:
@@ -149,14 +158,20 @@ def public_tree(tree: Any, name: str, hides: Hides = has_secret, in_lists: Hides
             return _foreign("bytes") if hides(name, bytes.fromhex(tree["text"]).decode()) else tree
     parts: dict[str, Any] = {}
     public = partial(public_tree, hides=hides, in_lists=in_lists)
+
+    def public_items(items: list[Any], name: str, is_key: bool) -> list[Any]:
+        texts = {one for one in items if type(one) is str}
+        hidden = set(filter(partial(hides if is_key else in_lists, name), texts))
+        return [public(one, name) if type(one) is dict else _foreign("str") if one in hidden else one for one in items]
+
     if "attributes" in tree:
         parts["attributes"] = {key: public(one, key) for key, one in tree["attributes"].items()}
-    if tree["kind"] == "dict":
+    if "column" in tree:
+        parts["column"] = with_items(tree["column"], name, public_items)
+    elif tree["kind"] == "dict":
         parts["items"] = [[key, public(one, key if type(key) is str else "")] for key, one in tree["items"]]
     elif "items" in tree:
-        parts["items"] = [
-            public(one, name) if type(one) is dict else public_tree(one, name, in_lists) for one in tree["items"]
-        ]
+        parts["items"] = public_items(tree["items"], name, False)
     return tree | parts
 
 
@@ -317,6 +332,7 @@ class Encoder:
         package: That of the program's classes, if it is installed as a library is.
         lasting: The addresses of arrays that the program has never replaced. They will be restored in place.
         constant: Given the path of a large container and itself, returns its contents if it is to be left out.
+        by_columns: Whether to encode so the large containers that are not left out.
     """
 
     def __init__(
@@ -324,8 +340,9 @@ class Encoder:
         package: str = "",
         lasting: Collection[int] = (),
         constant: "Callable[[str, Any], Contents | None] | None" = None,
+        by_columns: bool = False,
     ):
-        self._package, self._lasting, self._constant = package, lasting, constant
+        self._package, self._lasting, self._constant, self._by_columns = package, lasting, constant, by_columns
         self.arrays: list[Any] = []
         self.generators: list[Any] = []
         self.has_traced = False
@@ -378,7 +395,12 @@ class Encoder:
     def _parts(self, name: str, value: Any) -> dict[str, Any]:
         """Return the items of a container, and the attributes of an object."""
         tree: dict[str, Any] = {"kind": next((one.__name__ for one in CONTAINERS if isinstance(value, one)), "object")}
-        if isinstance(value, dict):
+        is_long = self._by_columns and isinstance(value, list | deque | dict) and len(value) >= LARGE
+        if is_long and not isinstance(value, dict):
+            tree["column"] = column_of(name, list(value), self)
+        elif is_long and set(map(type, value)) <= {int, float}:  # a text may be the name of a secret
+            tree |= {"keys": list(value), "column": column_of(name, list(value.values()), self)}
+        elif isinstance(value, dict):
             pairs = list(value.items())
             tree["items"] = [[self._key(f"{name}.key", key), self._tree(f"{name}.{key}", one)] for key, one in pairs]
         elif isinstance(value, CONTAINERS):
@@ -393,6 +415,19 @@ class Encoder:
         if attributes := {key: one for key, one in attributes_of(value).items() if key not in omitted}:
             tree["attributes"] = {key: self._tree(f"{name}.{key}", one) for key, one in attributes.items()}
         return tree
+
+    def _opens(self, rows: list[Any]) -> bool:
+        """Return whether all that some rows of one class hold is to be stored."""
+        kind: Any = type(rows[0])
+        is_plain = is_followed(kind, self._package) and not hasattr(kind, "not_stored")
+        return is_plain and not getattr(kind, "__slots__", ()) and self._around.isdisjoint(map(id, rows))
+
+    def _stack(self, name: str, arrays: list[Any]) -> dict[str, Any]:
+        """Return the column of some arrays or scalars of NumPy that are alike."""
+        self.arrays += arrays
+        places = {"on_device": False, "in_place": list(map(self._lasting.__contains__, map(id, arrays)))}
+        each = {"as": "scalar"} if isinstance(arrays[0], np.generic) else {}
+        return {"stack": self._array(name, np.array(arrays)) | places, "each": each}
 
     def _key(self, name: str, value: Any) -> Any:
         """Return the tree of a key or of a member of a set. It has no place to stay in, so nothing is left out."""
@@ -433,6 +468,11 @@ class Contents:
         self._earlier = [] if earlier is None else earlier._plain
         self.checksum, self.arrays, self.foreign = 0, list[Any](), list[Any]()
         self.is_whole = self._take([container])
+        self._of_bytes = None if self.arrays or self.foreign else _checksum_of_bytes(container)
+
+    def are_plainly_in(self, container: Any) -> bool:
+        """Return whether a container of this process has these contents; False if a quick look cannot tell."""
+        return self._of_bytes is not None and self._of_bytes == _checksum_of_bytes(container)
 
     def _note(self, values: Any) -> None:
         self.checksum = zlib.crc32(marshal.dumps(values, 2), self.checksum)  # version 2 ignores shared objects
@@ -484,6 +524,12 @@ class Contents:
         return is_whole
 
 
+def _checksum_of_bytes(container: Any) -> int | None:
+    with suppress(ValueError):  # it holds objects
+        return zlib.crc32(marshal.dumps(container, 2))
+    return None
+
+
 def attributes_of(value: Any) -> dict[str, Any]:
     """Return the attributes of an object, also those in slots."""
     has_slots = hasattr(type(value), "__slots__") and not isinstance(value, CONTAINERS)
@@ -508,13 +554,16 @@ class Decoder:
 
     def restored(self, encoded: Encoded, own: Any = MISSING) -> Any:
         """Return a value for a place that has its `own` now. It is `MISSING` if that lacks a foreign object."""
-        return self._value(encoded.tree, own, encoded)
+        tree = by_rows(encoded.tree, arrays := dict(encoded.arrays))
+        return self._value(tree, own, encoded._replace(arrays=arrays))
 
     def _value(self, tree: Any, own: Any, encoded: Encoded) -> Any:
         if not isinstance(tree, dict):
             return tree
         if tree["kind"] == "array":
             return self._array(tree, own, encoded)
+        if tree["kind"] == "own":
+            return own
         if type(own).__qualname__ != tree["class"]:
             own = MISSING
         if tree["kind"] == "foreign":
@@ -642,6 +691,7 @@ class Attributes:
     Attributes:
         first: The digest of each value as it was at first.
         lengths: The length of each list, likewise.
+        made: The values themselves; those with arrays, whose memory they share, only if they `are_weights`.
         foreign: The foreign objects that it had at first.
         known_to_change: The names that count as changed, whatever their values are.
     """
@@ -656,11 +706,11 @@ class Attributes:
         self.space, self._omitted, self.package, self._are_weights = space, omitted, package, are_weights
         self.known_to_change: set[str] = set()
         self._large: dict[str, Contents] = {}  # of the large containers that have never changed, by path
-        encoded = self.encoded(None, met := Encoder(package, (), self._note_large))
+        encoded = self.encoded(None, met := Encoder(package, (), self._note_large, not are_weights))
         self._lasting, self.foreign = dict(zip(map(id, met.arrays), met.arrays, strict=True)), met.foreign
         self.first = {name: one.digest() for name, one in encoded.items()}
         self.lengths = {name: len(space[name]) for name in encoded if isinstance(space[name], list | deque)}
-        self._empty = {name: one for name, one in encoded.items() if not one.has_arrays}
+        self.made = {name: one for name, one in encoded.items() if are_weights or not one.has_arrays}
 
     def _note_large(self, path: str, container: Any) -> Contents | None:
         contents = Contents(container, self.package)
@@ -673,7 +723,7 @@ class Attributes:
 
     def _constant(self, path: str, container: Any) -> Contents | None:
         if (first := self._large.get(path)) is not None:
-            now = Contents(container, self.package, first)
+            now = first if first.are_plainly_in(container) else Contents(container, self.package, first)
             if now.is_whole and now.checksum == first.checksum:
                 return now
         self._large.pop(path, None)
@@ -689,7 +739,7 @@ class Attributes:
 
     def encoded(self, names: Collection[str] | None = None, encoder: Encoder | None = None) -> dict[str, Encoded]:
         """Return the values of some `names` as they are now; by default of all."""
-        encoder = encoder or Encoder(self.package, self._lasting, self._constant)
+        encoder = encoder or Encoder(self.package, self._lasting, self._constant, not self._are_weights)
         return {name: encoder.encode(name, self.space[name]) for name in (self.names() if names is None else names)}
 
     def whole(self, name: str) -> Encoded:
@@ -698,7 +748,7 @@ class Attributes:
 
     def walked(self, names: Collection[str] | None = None) -> Encoder:
         """Return an encoder that has met all that is in the values of some `names`; by default of all."""
-        self.encoded(names, encoder := Encoder(self.package, (), self._constant))
+        self.encoded(names, encoder := Encoder(self.package, (), self._constant, not self._are_weights))
         return encoder
 
     def changed(self) -> dict[str, Encoded]:
@@ -722,17 +772,22 @@ class Attributes:
         """Give each name that had no arrays at first, and now has results of a module's code, its first value again."""
         for name in self.names():
             if name not in self.known_to_change and self.walked([name]).has_traced:
-                if name in self._empty:
-                    self.restore(name, self._empty[name])
+                if name in self.made and not self.made[name].has_arrays:
+                    self.restore(name, self.made[name])
                 elif name not in self.first:
                     del self.space[name]
 
 
 def not_stored_by(thing: object) -> set[str]:
-    """Return the names in `not_stored` of an object, of its class and of the bases of that."""
+    """Return the names of the attributes of an object that no run is to store."""
+    return names_in(thing, "not_stored")
+
+
+def names_in(thing: object, setting: str) -> set[str]:
+    """Return the names in a `setting` of an object, of its class and of the bases of that."""
     found = set[str]()
     for holder in (thing, *type(thing).__mro__):
         with suppress(KeyError, TypeError):
-            names = vars(holder)["not_stored"]
+            names = vars(holder)[setting]
             found.update([names] if isinstance(names, str) else names)
     return found

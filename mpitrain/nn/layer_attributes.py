@@ -4,7 +4,9 @@
     block.tables.0             one in a list
     block.stored_attributes    JSON, as bytes: how these make the attributes of `block`; see attributes.py
 
-So they travel with the weights, to checkpoints, best weights, exports and other trainers.
+So they travel with the weights, to checkpoints, best weights, exports and other trainers. A checkpoint has all of them.
+Its JSON says of some that only a part belongs `in_files`, which people share. If it is `in_doubt` whether the outputs
+need the rest, such a file notes that it `lacks` that.
 """
 
 import json
@@ -16,11 +18,13 @@ import numpy as np
 from mpitrain.base.files import parsing
 from mpitrain.base.process.ownership import is_ours, package_of
 from mpitrain.errors import UsageError
-from mpitrain.nn.attributes import MISSING, Decoder, Encoded, Encoder, not_stored_by, public_tree
+from mpitrain.nn.attributes import MISSING, OWN, Decoder, Encoded, Encoder, names_in, not_stored_by, public_tree
 from mpitrain.nn.container import Wrapper, joined
 from mpitrain.nn.layer import Layer
 
 INDEX = "stored_attributes"
+FIELDS = ("tree", "arrays", "constant", "own_values")
+DAMAGE = (KeyError, TypeError, AttributeError)
 
 CHANGING = "_changing_attributes"
 """Names the attributes of a layer that some training has changed. They are stored even if the next leaves them."""
@@ -30,11 +34,16 @@ BOUND = ("values", "gradients", "running", "path", "_draws_outside", CHANGING)
 
 
 class Stored(NamedTuple):
-    """An attribute among the weights. One whose ranks have `own_values` by design has no `value` there."""
+    """An attribute among the weights. One whose ranks have `own_values` by design has no `value` there.
+
+    `in_files` is the tree of the part that a file of weights gets; None if that is all.
+    """
 
     value: Encoded
     is_constant: bool
     own_values: bool = False
+    in_files: Any = None
+    is_in_doubt: bool = False
 
 
 def holder_of(layer: Layer) -> Layer:
@@ -80,7 +89,7 @@ def note_changing(layer: Layer, names: Collection[str]) -> None:
 def as_weights(path: str, attributes: Mapping[str, Stored], taken: Collection[str]) -> dict[str, np.ndarray]:
     """Return the entries among the weights for the `attributes` of one layer. Other weights have `taken` some names."""
     found, index = dict[str, np.ndarray](), {}
-    for name, (value, is_constant, own_values) in attributes.items():
+    for name, (value, is_constant, own_values, in_files, is_in_doubt) in attributes.items():
         keys = {}
         for key, array in value.arrays.items():
             keys[key] = key
@@ -89,21 +98,67 @@ def as_weights(path: str, attributes: Mapping[str, Stored], taken: Collection[st
             found[joined(path, keys[key])] = array
         tree = public_tree(value.tree, name)
         index[name] = {"tree": tree, "arrays": keys, "constant": is_constant, "own_values": own_values}
-    return found | {joined(path, INDEX): np.frombuffer(json.dumps(index).encode(), np.uint8)} if index else {}
+        index[name] |= {} if in_files is None else {"in_files": public_tree(in_files, name), "in_doubt": is_in_doubt}
+    return found | _as_entry(path, index)
+
+
+def _as_entry(path: str, index: Mapping[str, Any]) -> dict[str, np.ndarray]:
+    return {joined(path, INDEX): np.frombuffer(json.dumps(index).encode(), np.uint8)} if index else {}
+
+
+def _indexes(weights: Mapping[str, Any]) -> Iterator[tuple[str, dict[str, dict[str, Any]]]]:
+    """Yield the path of each layer with attributes among some weights, and the description of these by name."""
+    for key in [key for key in weights if key.rpartition(".")[2] == INDEX]:
+        with parsing(f"{key}: damaged", "expected it as it was stored; leave that array unchanged", *DAMAGE):
+            stored = json.loads(np.asarray(weights[key]).astype(np.uint8).tobytes())
+            index = {name: {field: one[field] for field in FIELDS} | one for name, one in stored.items()}
+            index = {name: one | {"arrays": dict(one["arrays"].items())} for name, one in index.items()}
+        yield key.rpartition(".")[0], index
+
+
+def array_names(tree: Any) -> set[str]:
+    """Return the names of the arrays in a tree."""
+    if isinstance(tree, dict) and tree.get("kind") == "array":
+        return {tree["name"]}
+    parts = tree.values() if isinstance(tree, dict) else tree if isinstance(tree, list) else ()
+    return {name for part in parts for name in array_names(part)}
+
+
+def for_a_file(weights: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the weights of a checkpoint without the attributes that only it may hold."""
+    found = dict(weights)
+    for path, index in _indexes(weights):
+        for name, one in [(name, one) for name, one in index.items() if "in_files" in one]:
+            kept = array_names(tree := one.pop("in_files"))
+            for key in one["arrays"].keys() - kept:
+                found.pop(joined(path, one["arrays"].pop(key)), None)
+            one |= {"tree": tree, "lacks": one.pop("in_doubt")}
+            if tree == OWN and not one["lacks"]:
+                del index[name]
+        del found[joined(path, INDEX)]
+        found |= _as_entry(path, index)
+    return found
+
+
+def refuse_lacking(weights: Mapping[str, Any], holders: Mapping[str, Layer] | None = None) -> None:
+    """Raise `UsageError` if the weights of a file lack an attribute that a model, of these `holders`, may need."""
+    for path, index in _indexes(weights):
+        for name in (name for name, one in index.items() if one.get("lacks")):
+            if holders is None or (path in holders and name not in omitted_names(holders[path])):
+                raise UsageError(
+                    f"{joined(path, name)}: the outputs may need this attribute, but a file of weights lacks it, as "
+                    f"it may hold samples; make it in __init__ as an array of its final shape, or if they do not need "
+                    f'it, set not_stored = ("{name}",) in the class, before the next checkpoint'
+                )
 
 
 def _stored_in(weights: Mapping[str, Any]) -> Iterator[tuple[str, str, Stored, list[str]]]:
     """Yield each attribute among some weights: its layer's path, its name, itself, and the names of its arrays."""
-    for key in [key for key in weights if key.rpartition(".")[2] == INDEX]:
-        path = key.rpartition(".")[0]
-        with parsing(f"{key}: damaged", "expected it as it was stored; leave that array unchanged", *DAMAGE):
-            for name, one in json.loads(np.asarray(weights[key]).astype(np.uint8).tobytes()).items():
-                names = {own: joined(path, key) for own, key in one["arrays"].items() if joined(path, key) in weights}
-                value = Encoded(one["tree"], {own: weights[key] for own, key in names.items()}, {})
-                yield path, name, Stored(value, one["constant"], one["own_values"]), list(names.values())
-
-
-DAMAGE = (KeyError, TypeError, AttributeError)
+    for path, index in _indexes(weights):
+        for name, one in index.items():
+            names = {own: joined(path, key) for own, key in one["arrays"].items() if joined(path, key) in weights}
+            value = Encoded(one["tree"], {own: weights[key] for own, key in names.items()}, {})
+            yield path, name, Stored(value, one["constant"], one["own_values"]), list(names.values())
 
 
 def attribute_arrays(weights: Mapping[str, Any]) -> list[str]:
@@ -147,7 +202,8 @@ def give_attributes(
         copies: By path, the attributes of the layers that compute in the place of the holders.
         keeps_shapes: Whether an array of another shape stays even if it is no constant, as for a new head.
     """
-    for path, name, (value, is_constant, own_values), _ in _stored_in(weights):
+    refuse_lacking(weights, holders)
+    for path, name, (value, is_constant, own_values, *_), _ in _stored_in(weights):
         if (layer := holders.get(path)) is None or name in omitted_names(layer) or name.startswith("__"):
             continue
         if own_values and not own:
@@ -165,6 +221,13 @@ def give_attributes(
         if is_constant and given.has_arrays:
             if not _needs_stored_arrays(given, value):
                 continue
+            is_wanted = name in vars(layer).get(CHANGING, ()) or name in names_in(layer, "as_stored")
+            if not (is_wanted or _is_close(given, value)):
+                raise UsageError(
+                    f"{joined(path, name)}: this model's array differs from the stored one, expected the same; give "
+                    f'{type(layer).__name__} as_stored = ("{name}",) to take the stored array, or not_stored = '
+                    f'("{name}",) to keep its own'
+                )
             value = given._replace(arrays=value.arrays, generators={})  # the rest of it is the program's to say
         with parsing(f"{joined(path, name)}: damaged", "expected the shape that it was stored with", *DAMAGE):
             restored = Decoder(package, xp, in_place=not is_constant).restored(value, present)
@@ -184,3 +247,14 @@ def _needs_stored_arrays(given: Encoded, stored: Encoded) -> bool:
     """
     pairs = ((array, np.asarray(stored.arrays[name])) for name, array in given.arrays.items())
     return _shapes(given) == _shapes(stored) and any(own.tobytes() != theirs.tobytes() for own, theirs in pairs)
+
+
+def _is_close(given: Encoded, stored: Encoded) -> bool:
+    """Return whether the arrays of two constants differ only as those of two processors or libraries do."""
+    pairs = ((array, np.asarray(stored.arrays[name])) for name, array in given.arrays.items())
+    return all(
+        np.allclose(own, theirs, 1e-5, 1e-6 * abs(own[np.isfinite(own)]).max(initial=0).clip(max=1), equal_nan=True)
+        if own.dtype.kind == "f"
+        else np.array_equal(own, theirs)
+        for own, theirs in pairs
+    )

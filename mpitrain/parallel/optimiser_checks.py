@@ -8,7 +8,7 @@ import numpy as np
 
 from mpitrain.base.array import Array, namespace, to_host
 from mpitrain.base.process.global_generators import seeded
-from mpitrain.errors import UsageError
+from mpitrain.errors import FAILURES, UsageError
 from mpitrain.nn.program_state import reachable, state_put_back
 from mpitrain.ops.cast import cast
 from mpitrain.optim.optimiser import Optimiser
@@ -80,7 +80,7 @@ class SeededSteps:
         """
         if any(isinstance(one, World | Mesh) or hasattr(type(one), "Get_size") for one in reachable(self._making)):
             return None
-        with suppress(Exception), np.errstate(all="ignore"):  # it may need the sizes of the real model
+        with suppress(*FAILURES), np.errstate(all="ignore"):  # it may need the sizes of the real model
             moves = self._moves(factor)
             return moves if np.array_equal(moves, self._moves(factor)) else None
         return None

@@ -89,6 +89,7 @@ RECIPES = {
     "fit_gaps": Recipe(2, 6, "inputs/gaps.py"),
     "fit_strides": Recipe(2, 6, "inputs/strides.py"),
     "fit_kept_state": Recipe(2, 13, "inputs/kept_state.py"),
+    "fit_history": Recipe(2, 13, "inputs/history.py"),
     "fit_marks": Recipe(2, 8, "inputs/gaps.py"),  # in format14/ it has continued a copy of 0.5.0's run
 }
 

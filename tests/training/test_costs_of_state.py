@@ -168,3 +168,19 @@ def test_small_states_of_all_ranks_are_in_one_file(tmp_path):
     virtual.run(lambda world: main(world, 1), ranks=3)
     assert len(newest_in(tmp_path).states) == 1
     assert list(virtual.run(lambda world: main(world, 2), ranks=3).results) == [[0, 0], [1, 1], [2, 2]]
+
+
+def test_no_row_of_a_long_history_is_visited_and_all_come_back(tmp_path, monkeypatch):
+    class History(Callback):
+        def __init__(self):
+            self.rows = [{"step": -step, "loss": np.float32(step)} for step in range(2000)]
+
+        def after_step(self, run, done):
+            self.rows.append({"step": done.step, "loss": np.float32(done.loss), "norms": np.ones(3)})
+
+    visits, visit = [], Encoder._tree
+    monkeypatch.setattr(Encoder, "_tree", lambda *arguments: visits.append(1) or visit(*arguments))
+    fit(trainer_of(SoloWorld(), Counting()), tmp_path, callbacks=[first := History()], progress="none")
+    assert len(visits) < 2000
+    fit(trainer_of(SoloWorld(), Counting(), steps=4), tmp_path, callbacks=[second := History()], progress="none")
+    assert repr(second.rows[:-1]) == repr(first.rows)

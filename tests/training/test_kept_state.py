@@ -26,6 +26,7 @@ class Keeper(nn.Module):
     """Keeps state of every kind, and all of it decides its result."""
 
     local_batch = True
+    as_stored = ("_waves",)
 
     def __init__(self, seed=0):
         self.up = nn.Linear(3, 4)

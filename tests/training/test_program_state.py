@@ -8,6 +8,7 @@ from functools import partial
 import numpy as np
 import pytest
 
+import mpitrain
 from mpitrain import Trainer, UsageError, fit, nn, virtual
 from mpitrain.callbacks import Callback, EarlyStopping
 from mpitrain.data import Features, Stream
@@ -245,3 +246,25 @@ def test_on_other_ranks_a_stream_repeats_no_batch(tmp_path, kind, before, after)
         results = virtual.run(partial(streamed, kind=kind, folder=tmp_path, epochs=epochs), ranks=ranks).results
         numbers += [round(number % 1, 9) for _, some in results for number in some]
     assert len(set(numbers)) == 3 * (before + after)
+
+
+def test_a_model_may_end_the_program_on_inputs_that_a_trial_invents(tmp_path):
+    class InKelvin(nn.Module):
+        def __init__(self):
+            self.head = nn.Linear(3, 2)
+
+        def __call__(self, x):
+            if (x < 100).any():
+                raise SystemExit("temperatures must be in kelvin")
+            return self.head(x - 280)
+
+    kelvin = np.random.default_rng(0).normal(280, 1, (40, 3)).astype(np.float32)
+    items = list(zip(kelvin, kelvin[:, :2] - 280, strict=True))
+
+    def train(world, steps):
+        samples = mpitrain.data.from_dataset(items[8:], items[:8])
+        trainer = Trainer(world, InKelvin(), NUMBERS, samples, lr=0.1, global_batch=8, steps=steps)
+        return fit(trainer, tmp_path, progress="none")["steps"]
+
+    assert [virtual.run(partial(train, steps=steps), ranks=2).results[0] for steps in (2, 4)] == [2, 4]
+    assert mpitrain.load(tmp_path, InKelvin()).predict(kelvin).shape == (40, 2)

@@ -213,7 +213,7 @@ class KeepBest(Monitor):
             return
         self._best = standing
         self._about = {"metric": self.metric, "value": standing.value, "step": run.step, "epoch": run.epoch}
-        about, attributes = {**self._about, "loss": standing.loss}, trainer._attribute_weights()
+        about, attributes = {**self._about, "loss": standing.loss}, trainer._attribute_weights(all_come=True)
 
         def write() -> None:
             weights = trainer._weight_blocks(omitted_names(run._omitted), to_all=False)

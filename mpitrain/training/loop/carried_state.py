@@ -9,6 +9,7 @@
     lost PATH/ATTRIBUTE        a step has done so; likewise `opened ...` and `replaced ...` (kept_attributes.py)
     time PATH/ATTRIBUTE        a step has read a clock; `model ...`: changed a model; `deleted ...`: deleted it
     set PATH/NAME              a setting that a callback has changed elsewhere (set_by_callbacks.py)
+    array/NAME                 an array of the samples that a callback has changed (sample_arrays.py)
     state/NAME                 what a callback's `state` returns, where that is not rank 0's
     stream FUNCTION/VARIABLE   of a `Stream` (stream_state.py)
     generators/NAME            the global generators, if something has drawn from them
@@ -111,6 +112,7 @@ class CarriedState:
         if self._stream is not None and self._stream.first is not None:
             entries[FIRST_BATCH] = Encoder().encode("", self._stream.first)
         entries |= {f"set {key}": Encoder().encode("", one) for key, one in self._set.stored().items()}
+        entries |= {f"array/{key}": Encoder().encode("", one) for key, one in self._set.arrays.changed().items()}
         entries |= self._kept_entries()
         with BORROWED:
             for path in (path for path in self._watches if path not in self._kept):
@@ -216,6 +218,9 @@ class CarriedState:
             kept.after_start()
         if self._hooks.has_custom_code:
             self._set.watch_functions(self._layers())
+            self._set.arrays.start()
+        for key in (key for key in self._saved.entries if key.startswith("array/")):
+            self._set.arrays.restore(key.removeprefix("array/"), Decoder().restored(self._saved.entries[key]))
         agreed(self._trainer.world, self._refuse_now)
         if not self._skip_batches() or self._saved.is_same_mesh:
             self._restore_all("stream")

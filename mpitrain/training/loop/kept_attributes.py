@@ -30,6 +30,7 @@ from mpitrain.nn.attributes import (
     holds_iterator,
     public_tree,
 )
+from mpitrain.nn.columns import by_rows
 from mpitrain.nn.container import descendants, joined
 from mpitrain.nn.layer import Layer
 from mpitrain.optim import Optimiser
@@ -87,7 +88,7 @@ class KeptAttributes:
         space = self.watch.space
         long = (name for name, one in values.items() if one.is_foreign and isinstance(space[name], list))
         lengths = {name: {"kind": "list", "shape": [len(space[name])]} for name in long}
-        return {name: self._secrets.noted(one.tree, name) for name, one in values.items()} | lengths
+        return {name: self._secrets.noted(by_rows(one.tree, {}), name) for name, one in values.items()} | lengths
 
     def before_start(self) -> None:
         """Note the objects that `on_start` will find."""
@@ -102,7 +103,7 @@ class KeptAttributes:
         self._started = {name: one.digest() for name, one in now.items()}
         self._known |= {id(one): one for some in foreign.values() for one in some}
         self._values = dict(watch.space)
-        self.note_checksums()
+        self._tables = {name: self._checksums(some) for name, some in foreign.items()}
         self._with_models = [name for name, some in foreign.items() if any(isinstance(one, Layer) for one in some)]
         self._models = {name: Encoder().encode(name, one).digest() for name, one in self._arrays_of_models().items()}
 
@@ -220,7 +221,8 @@ class KeptAttributes:
     def merged(self, name: str, stored: Encoded, form: Any) -> Encoded:
         """Return a `stored` value without the parts that are the program's to say. It began with the tree `form`."""
         own = Encoder(self.watch.package).encode(name, self.watch.space.get(name))
-        return stored._replace(tree=_merged(stored.tree, form, own.tree))
+        tree = by_rows(stored.tree, arrays := dict(stored.arrays))
+        return stored._replace(tree=_merged(tree, form, own.tree), arrays=arrays)
 
 
 def is_moving(thing: Any) -> bool:

@@ -4,7 +4,7 @@
     Plateau.0.class.after_step/best      a variable that a function names
     Anneal.0.class.after_step.CFG/beta   an attribute of a class or of a Python module, or an item of a small dict
 
-Only plain values are stored, so no data are read or copied.
+Plain values are stored, and those arrays of the samples that a callback has replaced or changed (sample_arrays.py).
 """
 
 from collections import deque
@@ -27,6 +27,7 @@ from mpitrain.nn.layer import Layer
 from mpitrain.nn.program_state import reachable
 from mpitrain.training.loop.callbacks import Callback
 from mpitrain.training.loop.kept_attributes import clock_of, clocks
+from mpitrain.training.loop.sample_arrays import SampleArrays
 from mpitrain.training.loop.stream_state import Variables
 
 SAMPLES = "samples"
@@ -59,11 +60,15 @@ class SetByCallbacks:
 
     Attributes:
         generators: The random generators among all that, by a name that the next start gives them, too.
+        arrays: The watch of the samples' arrays.
     """
 
     def __init__(self, samples: Any, roots: Mapping[str, Any]):
         is_stream = isinstance(samples, Stream)  # which has a watch of its own
         found = [] if is_stream else reachable(samples, through_all=True)
+        self._of_samples = {id(one): one for one in found if type(one) is np.ndarray}
+        trained = reachable(samples.train, through_all=True) if isinstance(samples, DatasetSamples) else found
+        self.arrays = SampleArrays(found, trained)
         if isinstance(samples, DatasetSamples):
             roots = {SAMPLES: samples.train.dataset, "collate": samples.collate, **roots}
             roots["held out"] = samples.test.dataset
@@ -73,7 +78,7 @@ class SetByCallbacks:
         for holder in holders.values():
             found += [one for name, one in holder.values().items() if name not in holder.omitted]
         self.generators = _generators_among(found)
-        useful = ((path, one) for path, one in holders.items() if _may_get_settings(one))
+        useful = ((path, one) for path, one in holders.items() if self._may_get_settings(one))
         self._holders = dict(islice(useful, MOST_HOLDERS))
         self._functions: list[tuple[str, Attributes, str]] = []
         self._settings: dict[tuple[str, str], Any] = {}  # that callbacks have given, by holder and name
@@ -106,6 +111,7 @@ class SetByCallbacks:
         if hook in ("on_start", "on_end"):
             yield
             return
+        self.arrays.before(hook)
         before, began = {path: holder.values() for path, holder in self._holders.items()}, clocks()
         functions = [watch.space.get(name) for _, watch, name in self._functions]
         yield
@@ -128,14 +134,28 @@ class SetByCallbacks:
             return
         changed = {name: one for name, one in now.items() if one is not before.get(name, MISSING)}
         changed = {name: one for name, one in changed.items() if name not in holder.omitted}
+        arrays = {name: one for name, one in changed.items() if self._replaces_array(one, path, name, before.get(name))}
         settings = {name: one for name, one in changed.items() if _is_setting(one) and clock_of(one, began) is None}
+        settings |= arrays
         is_log = isinstance(holder.owner, dict) and not changed.keys() <= before.keys()
         has_opened = any(_is_empty(before.get(name)) for name in changed.keys() - settings.keys())
         if is_log or (has_opened and path != SAMPLES):  # a later start lacks that, so no counter may say that it has it
             del self._holders[path]
             self._settings = {key: one for key, one in self._settings.items() if key[0] != path}
-        elif all(map(_is_setting, changed.values())):  # else a number may say which data are loaded
+        elif all(_is_setting(one) or name in arrays for name, one in changed.items()):  # else it may name loaded data
             self._settings |= {(path, name): one for name, one in settings.items()}
+
+    def _replaces_array(self, value: Any, path: str, name: str, before: Any) -> bool:
+        """Return whether a value is an array in the place of one of the samples."""
+        was_array = id(before) in self._of_samples or type(self._settings.get((path, name))) is np.ndarray
+        return was_array and type(value) is np.ndarray and not value.dtype.hasobject
+
+    def _may_get_settings(self, holder: Holder) -> bool:
+        """Return whether a holder has a setting. An object may also get one for which its class has a default."""
+        if not isinstance(holder.owner, FunctionType | ModuleType | type | dict):
+            return True
+        values = (one for name, one in holder.values().items() if not name.startswith("__"))
+        return any(_is_setting(one) or id(one) in self._of_samples for one in values)
 
 
 def _is_empty(value: Any) -> bool:
@@ -189,13 +209,6 @@ def _further_parts(thing: Any) -> dict[str, Any]:
         return {}
     own = vars(thing) if isinstance(thing, Callback | Layer) else {}
     return {"class": type(thing), **{name: one for name, one in own.items() if isinstance(one, FunctionType)}}
-
-
-def _may_get_settings(holder: Holder) -> bool:
-    """Return whether a holder has a setting. An object may also get one for which its class has a default."""
-    if not isinstance(holder.owner, FunctionType | ModuleType | type | dict):
-        return True
-    return any(_is_setting(one) for name, one in holder.values().items() if not name.startswith("__"))
 
 
 def _is_setting(value: Any) -> bool:

@@ -43,7 +43,7 @@ from mpitrain.engines.agreement import TREE, agreed, first_text, from_rank_0, te
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.nn.boxes import BLOCK, boxes, copy_block
-from mpitrain.nn.layer_attributes import attribute_names
+from mpitrain.nn.layer_attributes import attribute_names, for_a_file
 from mpitrain.nn.marks import MARK, is_mark
 from mpitrain.nn.omitted_weights import CHECKSUM, checksum_of
 from mpitrain.ops.cast import is_half
@@ -872,7 +872,7 @@ def write_weights(path: Path, arrays: Mapping[str, Any], omitted: Omitted | None
 
     The `omitted` ones are only listed. The attributes of custom layers keep their types.
     """
-    arrays = arrays.lazy() if isinstance(arrays, Weights) else arrays
+    arrays = for_a_file(arrays.lazy() if isinstance(arrays, Weights) else arrays)
     attributes = {name: np.asarray(arrays[name]) for name in sorted(attribute_names(arrays))}
     others = {*attributes, *omitted_names(omitted)}
     shapes = {name: tuple(array.shape) for name, array in arrays.items() if name not in others}

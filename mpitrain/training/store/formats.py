@@ -22,6 +22,8 @@
          the attributes of custom layers, and each rank's state of callbacks, streams and generators (rank_states.py);
          those of custom optimisers and strategies; the steps that each parameter has missed;
          which strategy has made the state, and the robust mean of the running statistics (trainer/state.py)
+    17   the same; long lists of callbacks by columns (nn/columns.py), the arrays of the samples that callbacks have
+         changed, and which attributes of custom layers belong in a file of weights (nn/layer_attributes.py)
 
 The entry "run" of a state may have the readings of a program's trials (loop/edits.py), the shapes of the inputs,
 checksums of the held-out and of some training samples (trainer/held_out.py), and a mark that the data were read with
@@ -38,7 +40,7 @@ from mpitrain.errors import UsageError
 
 Manifest = dict[str, Any]
 
-FORMAT = 16
+FORMAT = 17
 """The format that this version writes, and the newest that it reads."""
 
 

@@ -27,6 +27,7 @@ from mpitrain.nn.layer_attributes import (
     CHANGING,
     Stored,
     as_weights,
+    for_a_file,
     give_attributes,
     holders_in,
     note_changing,
@@ -38,6 +39,7 @@ from mpitrain.parallel.partition import ModelPartition
 from mpitrain.training.store.checkpoint import LAYERS
 from mpitrain.training.store.rank_states import entries_of, read_by_rank, stored_by_rank
 from mpitrain.training.store.saved_state import SavedState
+from mpitrain.training.trainer.needed_attributes import Forwards, NeededAttributes
 from mpitrain.world import World
 
 
@@ -76,6 +78,7 @@ class LayerAttributes:
             path: Attributes(vars(layer), omitted_names(layer), package_of(type(layer)), are_weights=True)
             for path, layer in self._layers.items()
         }
+        self._needed = NeededAttributes(self._watches)
         held = (one for watch in self._watches.values() for one in watch.foreign)
         self._communicates = any(isinstance(one, World | Mesh) for one in held) or any(
             type(layer).communicates is not Layer.communicates for layer in self._layers.values()
@@ -279,20 +282,32 @@ class LayerAttributes:
                 self._watches[swap.path].space[swap.name] = before[swap.path][swap.name]
             self._swaps = swaps
 
-    def weights(self, taken: Collection[str]) -> dict[str, np.ndarray]:
-        """Return the entries among the weights, of which others have `taken` some names. Collective."""
+    def weights(
+        self, taken: Collection[str], trial: Callable[[], Forwards] | None = None, all_come: bool = False
+    ) -> dict[str, np.ndarray]:
+        """Return the entries among the weights, of which others have `taken` some names.
+
+        With a `trial`, they are those for a file. Collective, if `all_come` or the ranks' values differ.
+        """
         if not self._layers:
             return {}
+        asks = all_come or self._may_differ
+        can_try = asks or self._mesh.world.size == 1
         with self._own_for_now():
-            return self._as_weights(self._common(self._now(), self._may_differ)[0], taken)
+            found = self._as_weights(self._common(self._now(), asks)[0], taken, trial if can_try else None)
+        return found if trial is None else for_a_file(found)
 
-    def _as_weights(self, own: Mapping[str, Stored], taken: Collection[str]) -> dict[str, np.ndarray]:
+    def _as_weights(
+        self, own: Mapping[str, Stored], taken: Collection[str], trial: Callable[[], Forwards] | None
+    ) -> dict[str, np.ndarray]:
         stages, every = self._mesh["pipeline"], dict(own)
         for stage in range(stages.size) if stages.size > 1 else ():
             values = {key: one.value for key, one in own.items()}
             values, notes = entries_of(stages, values, {key: one[1:] for key, one in own.items()}, stage)
             every |= {key: Stored(value, *notes[key]) for key, value in values.items()}
-        found: dict[str, np.ndarray] = {}
+        if trial is not None:
+            self._needed.try_out(self._mesh.world, every, self.working(), trial, self._xp)
+        every, found = self._needed.sorted_out(every), dict[str, np.ndarray]()
         for path in self._layers:
             of_layer = {key.rpartition("/")[2]: one for key, one in every.items() if key.rpartition("/")[0] == path}
             found |= as_weights(path, of_layer, {*taken, *found})
@@ -304,14 +319,13 @@ class LayerAttributes:
         watches = self._watches.items()
         return {f"{path}/{name}": digest_of(one) for path, watch in watches for name, one in watch.first.items()}
 
-    def state(self, taken: Collection[str]) -> dict[str, Any]:
+    def state(self, taken: Collection[str], trial: Callable[[], Forwards]) -> dict[str, Any]:
         """Return this rank's share of a checkpoint. Other weights have `taken` some names. Collective."""
         if not self._layers:
             return {}
         with self._own_for_now():
             now, own = self._now(), {}
             common, differing = self._common(now)
-            weights = self._as_weights(common, taken)
             for key, one in now.items():
                 path, _, name = key.rpartition("/")
                 has_changed = one.digest() != self._watches[path].first.get(name) if key not in common else False
@@ -319,6 +333,7 @@ class LayerAttributes:
                     value = self._whole(key) if key in common else one
                     own[key] = value._replace(tree=public_tree(value.tree, name))
             state = stored_by_rank(self._mesh, LAYERS, own, self._starts())
+            weights = self._as_weights(common, taken, trial)
         return state | {f"{LAYERS}/{name}": one for name, one in weights.items() if self._mesh.world.rank == 0}
 
     def load(self, saved: SavedState, step: int) -> None:
@@ -327,6 +342,8 @@ class LayerAttributes:
             return
         self._swaps, self._has_stepped = [], step > 0
         world, watches = self._mesh.world, self.working()
+        for path, watch in watches.items() if self._steps else ():  # what was constant until the checkpoint goes back
+            note_changing(self._layers[path], [name for name, one in watch.changed().items() if one.has_arrays])
         arrays = saved.broadcast(world, [key for key in saved.keys if key.startswith(f"{LAYERS}/")])
         weights = {key.partition("/")[2]: array for key, array in arrays.items()}
         own = read_by_rank(self._mesh, LAYERS, saved, self._starts())

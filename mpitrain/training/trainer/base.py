@@ -5,7 +5,7 @@ import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any, NamedTuple, Self, cast
 
@@ -29,6 +29,7 @@ from mpitrain.training.trainer.lost_changes import FixedArguments
 from mpitrain.training.trainer.option_groups import Computation, Optimisation, Parallelism
 from mpitrain.training.trainer.same_data import known_by
 from mpitrain.training.trainer.same_model import compare_rates
+from mpitrain.training.trainer.trial import Trial
 from mpitrain.world import World
 
 if TYPE_CHECKING:
@@ -321,7 +322,7 @@ class BaseTrainer(FixedArguments, ABC):
     def weights(self) -> Iterator[tuple[str, np.ndarray]]:
         """Yield the name and a copy on the host of each parameter and buffer, as `evaluate` uses them.
 
-        The arrays that custom layers keep on `self` follow. Every rank must take all of them, as
+        The state that custom layers keep on `self` follows. Every rank must take all of them, as
         `dict(trainer.weights())` does.
         """
         for name, array in join_blocks(self._weight_blocks(), self._shapes):
@@ -329,9 +330,10 @@ class BaseTrainer(FixedArguments, ABC):
             yield name, array
         yield from self._attribute_weights().items()
 
-    def _attribute_weights(self) -> dict[str, np.ndarray]:
-        """Return those of the `weights` that hold the attributes of custom layers. Collective."""
-        return {name: array for one in self._learners.values() for name, array in one.attribute_weights().items()}
+    def _attribute_weights(self, all_come: bool = False) -> dict[str, np.ndarray]:
+        """Return those of the `weights` that hold the attributes of custom layers, in new memory. Collective."""
+        found = (one.attributes.weights(one.shapes, partial(Trial, one), all_come) for one in self._learners.values())
+        return {name: array.copy() for arrays in found for name, array in arrays.items()}
 
     def _weight_blocks(self, but: Collection[str] = (), to_all: bool = True) -> Blocks:
         """Yield the `weights` as `BoundLearner.weight_blocks` does. A subclass may have its own `consensus`."""

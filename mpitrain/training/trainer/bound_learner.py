@@ -249,7 +249,7 @@ class BoundLearner:
         return self.partition.whole.shapes | {name: mark.shape for name, mark in marks_of(self.model).items()}
 
     def attribute_weights(self) -> dict[str, np.ndarray]:
-        """Return the weights that hold the attributes of custom layers, in new memory."""
+        """Return the weights that hold all attributes of custom layers, in new memory."""
         return {name: array.copy() for name, array in self.attributes.weights(self.shapes).items()}
 
     @property

@@ -19,7 +19,7 @@ from mpitrain.base.array import to_host
 from mpitrain.data.samples.batch import Batch, count_samples
 from mpitrain.data.samples.graph_targets import count_named_rows, is_named, with_weights
 from mpitrain.engines.agreement import differs, first_text, rows
-from mpitrain.errors import UsageError
+from mpitrain.errors import FAILURES, UsageError
 from mpitrain.models.loss import name_of_function
 from mpitrain.nn.captured import has_own_method
 from mpitrain.nn.declaration import declaration_of
@@ -108,7 +108,7 @@ class CouplingProbe:
             own = _shifted(call, numbers, shift)._replace(counts=counts)
             try:
                 replica.partition.stage.run([replica.microbatch(lambda: batch.rows(chosen), own, finish)])
-            except Exception:
+            except FAILURES:
                 if len(chosen) > 1 or replica.partition.stage.world.size > 1:
                     raise
                 return {}  # the code may not take a batch of one; the twins decide then
@@ -188,7 +188,7 @@ class CouplingProbe:
             piece = whole.rows(chosen)
             try:
                 scored = replica.loss(outputs.placed(piece.outputs, np.float64), piece.batch, 1.0)
-            except Exception as error:
+            except FAILURES as error:
                 if not loss.is_taped:  # it may take only the batches of the run
                     return {}
                 error.add_note(
@@ -247,7 +247,7 @@ class LessonProbe:
             given, mask = nested(cut.get(at, one) for at, one in enumerate(leaves))
             try:
                 forward(given, _shifted(call, numbers, shift)._replace(mask=mask, counts=(len(chosen),)))
-            except Exception:  # it may have arrays of the batch that are no arguments
+            except FAILURES:  # it may have arrays of the batch that are no arguments
                 return {}
             return dict(results)
 

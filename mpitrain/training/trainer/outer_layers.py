@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.data.samples.batch import as_batch
+from mpitrain.errors import FAILURES
 from mpitrain.models.published import is_pretrained
 from mpitrain.nn.container import Sequential, descendants, joined, leaves
 from mpitrain.nn.cost import explicit_layers
@@ -88,7 +89,7 @@ def _tried(model: Layer, samples: Any, count: int, last: bool) -> OuterLayers | 
             batch = as_batch(samples.test_batch(slice(0, 1)), "samples") if samples.test_count else None
             trial = _Trial(model, *((samples.example, None) if batch is None else (batch.inputs, batch.mask)))
             return trial.last_layers(count) if last else trial.first_layers(count)
-    except Exception:  # a user's code may fail in any way; if it fails on real samples, too, the trainer says so
+    except FAILURES:  # a user's code may fail in any way; if it fails on real samples, too, the trainer says so
         return None
 
 

@@ -69,6 +69,7 @@ from mpitrain.training.trainer.custom_state import (
     load_custom_vectors,
     sides_within,
 )
+from mpitrain.training.trainer.trial import Trial
 
 OF_THE_RUN = ("done", "last_loss")
 
@@ -122,7 +123,8 @@ def state_of(trainer: BaseTrainer) -> dict[str, Any]:
         state = {"done": np.array(trainer.done), "last_loss": np.array(trainer.last_loss)}
         state |= {DEAL: np.array(trainer.batches.deal, np.int64)} if trainer.batches.deal else {}
     for name, one in trainer._learners.items():
-        own = _state_of_network(one, trainer._statistics_differ_in(one)) | one.attributes.state(one.shapes)
+        own = one.attributes.state(one.shapes, partial(Trial, one))
+        own = _state_of_network(one, trainer._statistics_differ_in(one)) | own
         state |= {f"{key}/of {name}" if name and "/" not in key else key: array for key, array in own.items()}
     if type(trainer).consensus is not BaseTrainer.consensus:
         learning = {name for one in trainer._learners.values() for name in one.partition.whole.parameters}

@@ -17,7 +17,7 @@ import json
 import pickle
 import zlib
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -30,7 +30,7 @@ from mpitrain.base.process.ownership import is_ours
 from mpitrain.data import Stream
 from mpitrain.data.samples.batch import Batch, as_batch, count_samples, unpacked_targets
 from mpitrain.engines.agreement import first_rank, first_text, text_of
-from mpitrain.errors import UsageError
+from mpitrain.errors import FAILURES, UsageError
 from mpitrain.models.function_loss import FunctionLoss
 from mpitrain.models.loss import Loss
 from mpitrain.nn.container import Wrapper, descendants
@@ -143,14 +143,14 @@ def first_samples(samples: Any) -> FirstSamples:
 class Catching(Wrapper):
     """A part of a pipeline, whose forward adds an error to a list, and then has no result."""
 
-    def __init__(self, layer: Layer, errors: list[Exception]):
+    def __init__(self, layer: Layer, errors: list[BaseException]):
         super().__init__(layer)
         self._errors = errors
 
     def forward(self, x: Any, call: Call) -> tuple[Any, Any]:
         try:
             return self.layer.forward(x, call)
-        except Exception as error:
+        except FAILURES as error:
             self._errors.append(error)
             return None, None
 
@@ -173,7 +173,7 @@ class Trial:
     def __init__(self, learner: "BoundLearner"):
         self._learner, self._world = learner, learner.world
         self._model: Layer = getattr(learner, "network", learner.model)  # of a `StepTrainer`, without its wrapper
-        self._errors: list[Exception] = []  # of the program's code in the present trial
+        self._errors: list[BaseException] = []  # of the program's code in the present trial
         self._useless: set[str] = set()  # the readings that have failed, and are not tried again
         example = learner.batches.example() if learner.samples.test_count else None
         example = example or Batch(checked_inputs(learner.samples.example, None)[0], np.empty(1))
@@ -221,16 +221,52 @@ class Trial:
         is_steady, is_kept = (Reading.of(first, one, learner.precision).is_steady for one in (again, second))
         return first_rank(self._world, is_steady and not is_kept) is not None
 
-    def _one_output(self, training: bool) -> list[Any]:
-        """Return the output for the seeded inputs in a list, which is empty if this rank has none."""
-        (inputs, mask), found = seeded_inputs(self.form), list[Any]()
+    def after_forwards(self, look: Callable[[], object]) -> None:
+        """Call `look` after a forward in an evaluation, and after one in training. Not if the model communicates."""
+        for training in (False, True) if self._example is None else ():
+            with self._all_put_back():
+                self._one_output(training)
+                look()
+
+    def comparison(self) -> Callable[[Callable[[], object]], bool] | None:
+        """Return what tells whether the outputs stay the same after a change; None if nothing can."""
+        if self._example is not None:
+            return None
+
+        def outputs(batch: Batch | None, change: Callable[[], object] = lambda: None) -> list[Any] | None:
+            with self._all_put_back():
+                change()
+                found = self._one_output(False, batch)
+            return found if first_rank(self._world, bool(self._errors)) is None else None
+
+        def are_same(one: list[Any] | None, other: list[Any] | None) -> bool:
+            is_same = one is not None and other is not None and Reading.of(one, other, "fp32").is_steady
+            return first_rank(self._world, not is_same) is None
+
+        batches = [None, *([self._first_held_out] if self._learner.samples.test_count else [])]
+        usual = [(batch, found) for batch in batches if are_same(found := outputs(batch), outputs(batch))]
+        return (lambda change: all(are_same(found, outputs(one, change)) for one, found in usual)) if usual else None
+
+    @contextmanager
+    def _all_put_back(self) -> Iterator[None]:
+        learner = self._learner
+        roots = [self._model, *learner.attributes.workers().values()]
+        with learner.statistics_kept(), apart_from_programs(self._world, *roots), np.errstate(all="ignore"):
+            yield
+
+    def _one_output(self, training: bool, batch: Batch | None = None) -> list[Any]:
+        """Return the output for a `batch` or the seeded inputs in a list, which is empty if this rank has none."""
+        inputs, mask = seeded_inputs(self.form) if batch is None else (rows_of(batch.inputs, slice(None)), batch.mask)
+        count, found = self.form["rows"] if batch is None else count_samples(batch), list[Any]()
         self._errors.clear()
 
         def keep(output: Any, batch: Batch, call: Call) -> None:
             found.append(mapped(widened_copy, self._learner.replica.whole_outputs(output, call.positions)))
 
-        with suppress(Exception):  # the steps will meet it, or it is about these inputs
-            self._pass(Batch(inputs, np.empty(self.form["rows"]), mask), Call(training, 0), keep, has_targets=False)
+        try:
+            self._pass(Batch(inputs, np.empty(count), mask), Call(training, 0), keep, has_targets=False)
+        except FAILURES as error:  # the steps will meet it, or it is about these inputs
+            self._errors.append(error)
         return found
 
     def loss(self, targets: InputForm | None = None) -> Reading | None:
@@ -359,7 +395,7 @@ class Trial:
             calls = list(map(_calls_in, worlds := worlds_among(state.objects)))
             try:
                 found = compute()
-            except Exception as error:
+            except FAILURES as error:
                 self._errors.append(error)
             has_called = name in ("outputs", "held out") and calls != list(map(_calls_in, worlds))
             has_drawn = state.generators.have_drawn()
@@ -418,7 +454,7 @@ class Trial:
         def keep(output: Any, batch: Batch, call: Call) -> None:
             try:  # some losses take any numbers, and others only probabilities
                 found.extend([results(output, batch, lowest) for lowest in (-64, 0)] for _ in range(2))
-            except Exception as error:  # the stages of a pipeline must end their pass
+            except FAILURES as error:  # the stages of a pipeline must end their pass
                 self._errors.append(error)
 
         # Only the shape of the output counts. A stored model has no marks yet, and might refuse the padding.

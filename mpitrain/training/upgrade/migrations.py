@@ -134,6 +134,11 @@ def _add_old_rules(manifest: Manifest) -> Manifest:
     return manifest | {"format": 16, "old_padding": " ".join(rules)}
 
 
+def _raise_number_to_17(manifest: Manifest) -> Manifest:
+    """Change only the number: such a run has its lists by rows, and all attributes belong to its weights."""
+    return manifest | {"format": 17}
+
+
 MIGRATIONS: Mapping[int, Callable[[Manifest], Manifest]] = {
     2: _add_number,
     3: _add_schema,
@@ -149,6 +154,7 @@ MIGRATIONS: Mapping[int, Callable[[Manifest], Manifest]] = {
     13: _add_mask_rule,
     14: _raise_number_to_15,
     15: _add_old_rules,
+    16: _raise_number_to_17,
 }
 """For each older format, the function that turns its manifest into one of the next format."""
 

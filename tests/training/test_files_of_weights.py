@@ -1,0 +1,194 @@
+"""A file of weights has what the outputs depend on, and no samples. A stored constant never replaces another."""
+
+from collections import deque
+from dataclasses import dataclass
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+import mpitrain
+from mpitrain import Trainer, UsageError, fit, nn, virtual
+from mpitrain.callbacks import KeepBest
+from mpitrain.cli import main
+from mpitrain.data import from_dataset
+from mpitrain.engines.solo import SoloWorld
+from mpitrain.models import NUMBERS
+from mpitrain.training.store.checkpoint import open_weights
+from mpitrain.training.trainer.state import load_state, state_of
+
+POINTS = np.random.default_rng(0).standard_normal((48, 5)).astype(np.float32)
+ITEMS = list(zip(POINTS, POINTS[:, :2] ** 2, strict=True))
+SAMPLES = from_dataset(ITEMS[8:], ITEMS[:8])
+
+
+class Hoarder(nn.Module):
+    """It keeps samples in many ways. Only `mean`, `stats["scale"]`, `shift` and `ceiling` reach its outputs."""
+
+    local_batch = True
+
+    def __init__(self):
+        self.linear, self.unset, self.log, self.recent = nn.Linear(5, 5), None, [], deque(maxlen=2)
+        self.mean, self.calls, self.ceiling, self.shift = np.zeros(5, np.float32), 0, None, None
+        self.of_one_batch, self.grown = np.zeros((8, 5), np.float32), np.empty((0, 5), np.float32)
+        self.stats, self.box = {"scale": 1.0, "last": None}, SimpleNamespace()
+
+    def __call__(self, x):
+        seen = np.array(nn.stop_gradient(x))
+        self.last = self.unset = self.of_one_batch = self.stats["last"] = self.box.inputs = seen
+        self.recent.append(seen)
+        if self.training:
+            self.log.append({"inputs": seen, "as a list": seen.tolist()})
+            self.grown = np.concatenate([self.grown, seen])
+            self.mean = 0.5 * self.mean + 0.5 * seen.mean(axis=0)
+            self.shift = np.float32(0.3) if self.shift is None else self.shift
+            self.calls, self.ceiling = self.calls + 1, 100.0  # which no input of a trial reaches
+            self.stats["scale"] *= 0.9
+        hidden = self.linear(x - self.mean) * self.stats["scale"] + (self.shift or 0)
+        return hidden if self.ceiling is None else np.minimum(hidden, self.ceiling)
+
+
+def network():
+    return nn.Sequential(first=Hoarder(), head=nn.Linear(5, 2))
+
+
+def train(world, model, folder, callbacks=(), **options):
+    with Trainer(world, model, NUMBERS, SAMPLES, lr=0.05, global_batch=8, **{"epochs": 2} | options) as trainer:
+        fit(trainer, folder, callbacks=[KeepBest(), *callbacks], progress="none")
+        return trainer.predict(1000 * POINTS), dict(trainer.weights())
+
+
+def samples_in(content):
+    return sum(row.tobytes() in content or repr(float(row[0])).encode() in content for row in POINTS)
+
+
+def export(folder):
+    with pytest.raises(SystemExit) as end:
+        main(["checkpoint", "export", str(folder), "--layout", "mpitrain", "-o", f"{folder}.safetensors"])
+    return end.value.code
+
+
+thorough = pytest.mark.thorough
+
+
+@pytest.mark.parametrize(
+    ("ranks", "options"),
+    [
+        (1, {}),
+        (2, {"mesh": "pipeline=2"}),
+        pytest.param(3, {}, marks=thorough),
+        pytest.param(5, {"strategy": "gossip"}, marks=thorough),
+        pytest.param(8, {"shard": "parameters"}, marks=thorough),
+    ],
+)
+def test_the_files_have_no_sample_and_predict_what_the_trainer_did(tmp_path, ranks, options):
+    job = virtual.run(lambda world: train(world, network(), tmp_path / "run", **options), ranks=ranks)
+    predicted, weights = job.results[0]
+    assert export(tmp_path / "run") == 0
+    files = [tmp_path / "run.safetensors", tmp_path / "run/weights.safetensors", tmp_path / "run/best.safetensors"]
+    assert [samples_in(file.read_bytes()) for file in files] == [0, 0, 0]
+    assert samples_in(b"".join(one.tobytes() for one in weights.values())) == 0
+    for given in (weights, open_weights(files[0]), open_weights(files[1])):
+        nn.load_weights(model := network(), given)
+        np.testing.assert_allclose(model.predict(1000 * POINTS), predicted, rtol=1e-4, atol=1e-3)
+        assert (model.children()["first"].calls, model.children()["first"].log) == (10, [])
+    assert len(mpitrain.load(tmp_path / "run", network()).children()["first"].log) == 10  # from the checkpoint
+
+
+def test_what_an_earlier_trainer_has_left_is_no_state(tmp_path):
+    train(SoloWorld(), model := network(), tmp_path / "first")
+    del model.children()["first"].log[:], model.children()["first"].grown
+    model.children()["first"].grown = np.empty((0, 5), np.float32)
+    train(SoloWorld(), model, tmp_path / "second")
+    assert samples_in((tmp_path / "second/weights.safetensors").read_bytes()) == 0
+
+
+class Talker(nn.Module):
+    local_batch = True
+
+    def __init__(self, world):
+        self.world, self.linear = world, nn.Linear(5, 2)
+
+    def __call__(self, x):
+        if self.training:
+            self.total = self.world.allreduce(np.array(nn.stop_gradient(x)).sum(axis=0)) / 100
+        return self.linear(x - getattr(self, "total", 0))
+
+
+def test_an_attribute_that_no_trial_can_judge_is_refused_by_its_name(tmp_path, capsys):
+    virtual.run(lambda world: train(world, Talker(world), tmp_path / "run"), ranks=2)
+    assert export(tmp_path / "run") == 2
+    assert "total: the outputs may need this attribute" in capsys.readouterr().err
+    with pytest.raises(UsageError, match="total: the outputs may need"):
+        nn.load_weights(Talker(SoloWorld()), open_weights(tmp_path / "run/weights.safetensors"))
+    assert mpitrain.load(tmp_path / "run", Talker(SoloWorld())).total.shape == (5,)
+
+
+class Masked(nn.Module):
+    def __init__(self, mask, **names):
+        self.linear, self.mask_of_inputs = nn.Linear(5, 2), np.array(mask, np.float32)
+        vars(self).update(names)
+
+    def __call__(self, x):
+        return self.linear(x * self.mask_of_inputs)
+
+
+TRAINED, EDITED = [1, 1, 0, 1, 1e9], [1, 1, 1e-3, 1, 1e9]
+
+
+@pytest.fixture(scope="module")
+def masked(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("masked") / "run"
+    fit(Trainer(SoloWorld(), Masked(TRAINED), NUMBERS, SAMPLES, lr=0, global_batch=8, steps=1), folder, progress="none")
+    return folder
+
+
+STARTS = {
+    "load": lambda folder, model: mpitrain.load(folder, model),
+    "init_weights": lambda folder, model: Trainer(
+        SoloWorld(), model, NUMBERS, SAMPLES, lr=0, global_batch=8, init_weights=folder
+    ),
+    "resume": lambda folder, model: fit(
+        Trainer(SoloWorld(), model, NUMBERS, SAMPLES, lr=0, global_batch=8, steps=1), folder, progress="none"
+    ),
+}
+
+
+@pytest.mark.parametrize("start", STARTS)
+def test_a_constant_that_differs_is_refused_with_both_cures(masked, start):
+    cures = r'as_stored = \("mask_of_inputs",\) to take the stored array, or not_stored = \("mask_of_inputs",\)'
+    with pytest.raises(UsageError, match=cures):
+        STARTS[start](masked, Masked(EDITED))
+    for model in (Masked(EDITED, as_stored=("mask_of_inputs",)), Masked(np.nextafter(np.float32(TRAINED), 2))):
+        STARTS[start](masked, model)
+        assert model.mask_of_inputs.tolist() == TRAINED
+
+
+def test_a_new_model_can_keep_its_own_constant(masked):
+    STARTS["init_weights"](masked, model := Masked(EDITED, not_stored=("mask_of_inputs",)))
+    assert model.mask_of_inputs[2] > 0
+
+
+def test_a_trainer_goes_back_to_a_checkpoint_from_before_an_array_has_changed(tmp_path):
+    trainer = Trainer(SoloWorld(), model := Masked([1] * 5), NUMBERS, SAMPLES, lr=0.1, global_batch=8)
+    trainer.step()
+    before = {name: np.array(one) for name, one in state_of(trainer).items()}
+    model.mask_of_inputs[0] = 0
+    trainer.step()
+    load_state(trainer, before)
+    assert model.mask_of_inputs.tolist() == [1] * 5
+
+
+def test_a_module_may_be_a_dataclass(tmp_path):
+    @dataclass
+    class Network(nn.Module):
+        width: int = 4
+
+        def __post_init__(self):
+            self.first, self.head = nn.Linear(5, self.width), nn.Linear(self.width, 2)
+
+        def __call__(self, x):
+            return self.head(np.tanh(self.first(x)))
+
+    predicted, _ = train(SoloWorld(), Network(), tmp_path)
+    np.testing.assert_allclose(mpitrain.load(tmp_path, Network()).predict(1000 * POINTS), predicted, atol=1e-5)
