@@ -32,8 +32,8 @@ from mpitrain.engines.watch.whereabouts import NO_WAIT
 from mpitrain.errors import UsageError
 from mpitrain.world import World
 
-if jax.__version_info__ < (0, 7):
-    raise UsageError(f'mpitrain.jax: JAX {jax.__version__}, expected 0.7 or later; pip install --upgrade "jax>=0.7"')
+if jax.__version_info__ < (0, 7):  # these cannot work; the extra asks for the oldest that our tests use
+    raise UsageError(f"mpitrain.jax: JAX {jax.__version__}, expected 0.10.2 or later; pip install --upgrade jax")
 
 from jax._src import callback, core, dispatch, effects  # JAX has no public way to order the calls of a primitive
 from jax.experimental import io_callback

@@ -57,4 +57,4 @@ def test_the_example_learns():
 def test_an_old_jax_is_named():
     program = "import jax; jax.__version__, jax.__version_info__ = '0.6.2', (0, 6, 2); import mpitrain.jax"
     errors = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True).stderr
-    assert "mpitrain.jax: JAX 0.6.2, expected 0.7 or later" in errors
+    assert "mpitrain.jax: JAX 0.6.2, expected 0.10.2 or later" in errors

@@ -113,15 +113,7 @@ ACCEPTED = {
 """By the old release, and by the first release that differs from it."""
 
 
-GONE = (
-    "mpitrain.World.survivors",
-    "mpitrain.World.survivors(error=)",
-    "mpitrain.data.Preprocessing(doubts=)",
-    "mpitrain.data.Preprocessing.doubts",
-    "mpitrain.data.load(old_rules=)",
-    "mpitrain.world.World.survivors",
-    "mpitrain.world.World.survivors(error=)",
-)
+GONE = ()
 """What the last release's reference has, and today's lacks. The changelog has the upgrade step of each."""
 
 FAILING = ()

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from deadlines import LIMIT
 
-RELEASES = {"0.5.0": "b27cdc77", "0.6.0": "ba891077", "0.7.0": "acee4430"}
+RELEASES = {"0.5.0": "b27cdc77", "0.6.0": "ba891077", "0.7.0": "acee4430", "0.8.0": "73879941"}
 """The commit of each release. The last one is the default of the old side."""
 
 ROOT = Path(__file__).parents[2]

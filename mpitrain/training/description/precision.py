@@ -3,7 +3,7 @@
 | precision | values and gradients in the network | masters | extra                                              |
 | fp64      | float64                             | same    | to compare ways that round in another order        |
 | fp32      | float32                             | same    |                                                    |
-| tf32      | float32, products by tensor cores   | same    | a mode of the device                               |
+| tf32      | float32, products by tensor cores   | same    | on GPUs: ops/product_precision.py                  |
 | int16     | float32, large products on integers | same    | on CPUs: ops/product_precision.py                  |
 | bf16      | bfloat16                            | float32 |                                                    |
 | fp16      | float16                             | float32 | losses are scaled, since small gradients are lost  |
