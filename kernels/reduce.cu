@@ -100,7 +100,7 @@ REDUCTIONS(int64, long long)
     }                                                                                                              \
     ENTRY(mix_##NAME)(T *own, const T *incoming, wide<T> weight, long long count) {                                \
         each(own, incoming, count, [weight](wide<T> a, wide<T> b) {                                                \
-            return weight == wide<T>(0.5) ? weight * a + weight * b : a + weight * (b - a);                        \
+            return weight == wide<T>(0.5) ? weight * a + weight * b : a + weight * (a == b ? 0 : b - a);           \
         });                                                                                                        \
     }                                                                                                              \
     ENTRY(divide_##NAME)(T *values, wide<T> size, long long count) {                                               \

@@ -96,3 +96,15 @@ def _kind(x: Any) -> str:
     """The full name of the type of `x`, such as `list` or `torch.Tensor`."""
     kind = type(x)
     return kind.__qualname__ if kind.__module__ == "builtins" else f"{kind.__module__}.{kind.__qualname__}"
+
+
+def towards(first: Array, second: Array, weight: float) -> Array:
+    """Return (1 - weight) first + weight second, such that equal numbers keep their bits, also infinite ones.
+
+    Rounded, the two weights need not add up to 1, and numbers that are mixed in every step would grow or shrink. So the
+    difference is weighted. Halves are exact, and their sum gives two partners the same bits.
+    """
+    if weight == 0.5:
+        return 0.5 * first + 0.5 * second
+    with np.errstate(invalid="ignore"):
+        return first + weight * namespace(first).where(first == second, 0, second - first)

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpitrain.base.array import towards
 from mpitrain.collectives.steps import LEFT
 
 # What a Reduce does: operations on arrays.
@@ -119,13 +120,8 @@ def scale(source: np.ndarray, target: np.ndarray, weight: float) -> None:
 
 
 def mix(own: np.ndarray, incoming: np.ndarray, weight: float) -> None:
-    """Set own = (1 - weight) own + weight incoming, such that equal numbers keep their bits.
-
-    Rounded, the two weights need not add up to 1, and numbers that are mixed in every step would grow or shrink. So the
-    difference is weighted. Halves are exact, and their sum gives two partners the same bits.
-    """
-    first, second = wide(own), wide(incoming)
-    own[...] = 0.5 * first + 0.5 * second if weight == 0.5 else first + weight * (second - first)
+    """Set own = (1 - weight) own + weight incoming, such that equal numbers keep their bits."""
+    own[...] = towards(wide(own), wide(incoming), weight)
 
 
 def _through_float32(ufunc: np.ufunc, left: np.ndarray, right: np.ndarray, own: np.ndarray) -> None:

@@ -416,13 +416,13 @@ class Encoder:
             tree["attributes"] = {key: self._tree(f"{name}.{key}", one) for key, one in attributes.items()}
         return tree
 
-    def _opens(self, rows: list[Any]) -> bool:
+    def opens(self, rows: list[Any]) -> bool:
         """Return whether all that some rows of one class hold is to be stored."""
         kind: Any = type(rows[0])
         is_plain = is_followed(kind, self._package) and not hasattr(kind, "not_stored")
         return is_plain and not getattr(kind, "__slots__", ()) and self._around.isdisjoint(map(id, rows))
 
-    def _stack(self, name: str, arrays: list[Any]) -> dict[str, Any]:
+    def stack(self, name: str, arrays: list[Any]) -> dict[str, Any]:
         """Return the column of some arrays or scalars of NumPy that are alike."""
         self.arrays += arrays
         places = {"on_device": False, "in_place": list(map(self._lasting.__contains__, map(id, arrays)))}

@@ -32,9 +32,9 @@ class Writer(Protocol):
 
     def _tree(self, name: str, value: Any) -> Any: ...
 
-    def _stack(self, name: str, arrays: list[Any]) -> dict[str, Any]: ...
+    def stack(self, name: str, arrays: list[Any]) -> dict[str, Any]: ...
 
-    def _opens(self, rows: list[Any]) -> bool: ...
+    def opens(self, rows: list[Any]) -> bool: ...
 
 
 def column_of(name: str, rows: list[Any], writer: Writer, depth: int = 0) -> dict[str, Any]:
@@ -51,7 +51,7 @@ def column_of(name: str, rows: list[Any], writer: Writer, depth: int = 0) -> dic
         columns = [column_of(f"{name}.kind{at}", one, writer, depth + 1) for at, one in enumerate(groups)]
         return {"order": order, "columns": columns}
     if isinstance(first := rows[0], np.ndarray | np.generic):
-        return writer._stack(name, rows)
+        return writer.stack(name, rows)
     is_sequence = isinstance(first, list | tuple)
     kind = "tuple" if isinstance(first, tuple) else type(first).__name__ if type(first) in (list, dict) else "object"
     keys = list(range(len(first)) if is_sequence else forms[0])
@@ -69,7 +69,7 @@ def _forms(rows: list[Any], writer: Writer) -> list[Any]:
         are_small = max(map(attrgetter("nbytes"), rows)) <= LARGEST and min(map(attrgetter("size"), rows)) > 0
         are_numbers = all(dtype.kind in "biuf" for dtype in set(map(attrgetter("dtype"), rows)))
         return list(map(attrgetter("shape", "dtype"), rows)) if are_small and are_numbers else []
-    if isinstance(first, Enum) or not writer._opens(rows):
+    if isinstance(first, Enum) or not writer.opens(rows):
         return []
     if kind is list or (isinstance(first, tuple) and not hasattr(first, "__dict__")):
         return list(map(len, rows)) if 0 < min(map(len, rows)) <= max(map(len, rows)) <= WIDEST else []
@@ -98,9 +98,11 @@ def by_rows(tree: Any, arrays: dict[str, np.ndarray]) -> Any:
     """Return a tree without columns. Add the rows of its stacks to the `arrays`, if those are among them."""
     if isinstance(tree, list):
         return [one if type(one) in PLAIN else by_rows(one, arrays) for one in tree]
-    if not isinstance(tree, dict) or "kind" not in tree:
+    if not isinstance(tree, dict):
         return tree
-    found = {key: by_rows(one, arrays) for key, one in tree.items() if key not in ("column", "keys")}
+    found = {key: one for key, one in tree.items() if key not in ("column", "keys")}
+    if "items" in tree:
+        found["items"] = by_rows(tree["items"], arrays)
     if "attributes" in tree:
         found["attributes"] = {key: by_rows(one, arrays) for key, one in tree["attributes"].items()}
     if "column" in tree:

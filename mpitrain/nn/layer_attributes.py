@@ -27,7 +27,10 @@ FIELDS = ("tree", "arrays", "constant", "own_values")
 DAMAGE = (KeyError, TypeError, AttributeError)
 
 CHANGING = "_changing_attributes"
-"""Names the attributes of a layer that some training has changed. They are stored even if the next leaves them."""
+"""Has the attributes of a layer that some training has changed, each as the program had made it; None if it had not.
+
+They are stored even if the next training leaves them.
+"""
 
 BOUND = ("values", "gradients", "running", "path", "_draws_outside", CHANGING)
 """What mpitrain sets on any layer."""
@@ -80,10 +83,10 @@ def omitted_names(layer: Layer) -> set[str]:
     return internal_names(layer) | not_stored_by(layer)
 
 
-def note_changing(layer: Layer, names: Collection[str]) -> None:
-    """Note that a training has changed some attributes of a layer."""
-    if names:
-        vars(layer)[CHANGING] = frozenset({*names, *vars(layer).get(CHANGING, ())})
+def note_changing(layer: Layer, made: Mapping[str, Encoded | None]) -> None:
+    """Note that a training has changed some attributes of a layer, which were `made` so before."""
+    if made:
+        vars(layer)[CHANGING] = {**made, **vars(layer).get(CHANGING, {})}
 
 
 def as_weights(path: str, attributes: Mapping[str, Stored], taken: Collection[str]) -> dict[str, np.ndarray]:
@@ -116,12 +119,13 @@ def _indexes(weights: Mapping[str, Any]) -> Iterator[tuple[str, dict[str, dict[s
         yield key.rpartition(".")[0], index
 
 
-def array_names(tree: Any) -> set[str]:
-    """Return the names of the arrays in a tree."""
-    if isinstance(tree, dict) and tree.get("kind") == "array":
-        return {tree["name"]}
-    parts = tree.values() if isinstance(tree, dict) else tree if isinstance(tree, list) else ()
-    return {name for part in parts for name in array_names(part)}
+def arrays_in(tree: Any) -> Iterator[dict[str, Any]]:
+    """Yield the trees of the arrays in a tree."""
+    if isinstance(tree, dict) and tree["kind"] == "array":
+        yield tree
+    elif isinstance(tree, dict | list):
+        parts = tree if isinstance(tree, list) else [*tree.get("items", ()), *tree.get("attributes", {}).values()]
+        yield from (array for part in parts for array in arrays_in(part))
 
 
 def for_a_file(weights: Mapping[str, Any]) -> dict[str, Any]:
@@ -129,7 +133,8 @@ def for_a_file(weights: Mapping[str, Any]) -> dict[str, Any]:
     found = dict(weights)
     for path, index in _indexes(weights):
         for name, one in [(name, one) for name, one in index.items() if "in_files" in one]:
-            kept = array_names(tree := one.pop("in_files"))
+            tree = one.pop("in_files")
+            kept = {array["name"] for array in arrays_in(tree)}
             for key in one["arrays"].keys() - kept:
                 found.pop(joined(path, one["arrays"].pop(key)), None)
             one |= {"tree": tree, "lacks": one.pop("in_doubt")}
@@ -148,7 +153,7 @@ def refuse_lacking(weights: Mapping[str, Any], holders: Mapping[str, Layer] | No
                 raise UsageError(
                     f"{joined(path, name)}: the outputs may need this attribute, but a file of weights lacks it, as "
                     f"it may hold samples; make it in __init__ as an array of its final shape, or if they do not need "
-                    f'it, set not_stored = ("{name}",) in the class, before the next checkpoint'
+                    f'it, set not_stored = ("{name}",) in the class, and train one more step'
                 )
 
 
@@ -233,7 +238,7 @@ def give_attributes(
             restored = Decoder(package, xp, in_place=not is_constant).restored(value, present)
         if restored is not MISSING:
             space[name] = vars(layer)[name] = restored
-            note_changing(layer, () if is_constant else [name])
+            note_changing(layer, {} if is_constant else {name: None if present is MISSING else given})
 
 
 def _shapes(value: Encoded) -> dict[str, tuple[int, ...]]:

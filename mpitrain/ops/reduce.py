@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.base.array import Array, namespace
+from mpitrain.base.array import Array, namespace, towards
 from mpitrain.ops.cast import widened
 from mpitrain.ops.launch import launch, type_name
 
@@ -44,10 +44,9 @@ def scale(source: Array, target: Array, weight: float) -> None:
 
 
 def mix(own: Array, incoming: Array, weight: float) -> None:
-    """Set own = (1 - weight) own + weight incoming, rounded as in engines/reductions.py. `TypeError` unless floats."""
+    """Set own = (1 - weight) own + weight incoming, rounded as by `towards`. `TypeError` unless floats."""
     if namespace(own) is np:
-        first, second = widened(own), widened(incoming)
-        own[...] = 0.5 * first + 0.5 * second if weight == 0.5 else first + weight * (second - first)
+        own[...] = towards(widened(own), widened(incoming), weight)
     else:
         _launch("mix", own, own, incoming, _number(own, weight))
 

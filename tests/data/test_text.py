@@ -171,7 +171,7 @@ def test_token_files_of_nanogpt_and_llm_c(tmp_path, magic, dtype):
     assert data.test_batch(slice(None))[0].tolist() == [list(range(20))]
     with (tmp_path / "a_val_0.bin").open("ab") as file:
         file.write(b"x")
-    assert refused(load, tmp_path).endswith("is it a whole token file of nanoGPT or llm.c?")
+    assert refused(load, tmp_path).endswith("nanoGPT or llm.c?" if magic is None else "token file of llm.c?")
 
 
 def test_a_text_has_the_same_tokens_in_pieces_as_in_one(tmp_path, monkeypatch):

@@ -17,7 +17,7 @@ Pair = namedtuple("Pair", "step loss")
 @dataclass
 class Row:
     step: int
-    more: object
+    kind: object
 
 
 def drawn(draw, form, depth=0):
@@ -28,7 +28,7 @@ def drawn(draw, form, depth=0):
         lambda: np.float32(draw.random()),
         lambda: np.full((2, draw.choice([1, 3])), draw.randrange(9), np.int16),
         lambda: date.fromordinal(draw.randrange(1, 9999)),
-        lambda: draw.choice([{}, [], {1: 2}, np.empty(0), np.float16(0.5), np.array(2.0)]),
+        lambda: draw.choice([{}, [], {1: 2}, Row(1, "array"), np.empty(0), np.float16(0.5), np.array(2.0)]),
     ]
     if depth == 3 or form.random() < 0.3:
         return form.choice(leaves)()

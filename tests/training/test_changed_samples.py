@@ -46,6 +46,10 @@ def test_a_run_with_two_resumes_equals_one_without(tmp_path, change, ranks):
         def after_step(self, run, done):
             if done.step in (1, 2):
                 change(run.trainer.samples.train.dataset)
+                run.trainer.samples.test.dataset.gains *= 1.1
+
+        def after_evaluation(self, run, results):
+            run.log(seen=run.step)
 
     def train(world, folder, steps):
         samples = from_dataset(Items(POINTS[40:]), Items(POINTS[:40]))

@@ -39,6 +39,7 @@ class Hoarder(nn.Module):
         self.recent.append(seen)
         if self.training:
             self.log.append({"inputs": seen, "as a list": seen.tolist()})
+            self.example = getattr(self, "example", seen)
             self.grown = np.concatenate([self.grown, seen])
             self.mean = 0.5 * self.mean + 0.5 * seen.mean(axis=0)
             self.shift = np.float32(0.3) if self.shift is None else self.shift
@@ -95,12 +96,43 @@ def test_the_files_have_no_sample_and_predict_what_the_trainer_did(tmp_path, ran
     assert len(mpitrain.load(tmp_path / "run", network()).children()["first"].log) == 10  # from the checkpoint
 
 
-def test_what_an_earlier_trainer_has_left_is_no_state(tmp_path):
-    train(SoloWorld(), model := network(), tmp_path / "first")
-    del model.children()["first"].log[:], model.children()["first"].grown
-    model.children()["first"].grown = np.empty((0, 5), np.float32)
-    train(SoloWorld(), model, tmp_path / "second")
-    assert samples_in((tmp_path / "second/weights.safetensors").read_bytes()) == 0
+class Lazy(nn.Module):
+    """It has `state` that the first step makes, and that hardly any input or output shows."""
+
+    local_batch = True
+
+    def __init__(self, make, use):
+        self.linear, self.state, self._how = nn.Linear(5, 1000), {}, (make, use)
+
+    def __call__(self, x):
+        if self.training:
+            self.state |= {"needed": self._how[0](), "last": np.array(nn.stop_gradient(x))}
+        return self._how[1](self.linear(x), self.state["needed"]) if self.state else self.linear(x)
+
+
+@pytest.mark.parametrize(
+    ("make", "use"),
+    [
+        (lambda: np.eye(1000, dtype=np.float32)[3], np.add),
+        (lambda: (-50.0, 50.0), lambda y, ends: np.clip(y, *ends)),
+        (lambda: np.full(1000, 50, np.float32), lambda y, limit: np.where(abs(y) > limit, 0, y)),
+        (lambda: [50], lambda y, limits: np.where(y > limits[0], 0, y)),
+    ],
+)
+def test_state_that_only_rare_inputs_or_outputs_show_is_kept(tmp_path, make, use):
+    samples = from_dataset([(x, np.zeros(1000, np.float32)) for x in POINTS], [(POINTS[0], np.zeros(1000, np.float32))])
+    trainer = Trainer(SoloWorld(), Lazy(make, use), NUMBERS, samples, lr=1e-4, global_batch=4, steps=2)
+    fit(trainer, tmp_path, progress="none")
+    nn.load_weights(model := Lazy(make, use), open_weights(tmp_path / "weights.safetensors"))
+    np.testing.assert_allclose(model.predict(1000 * POINTS), trainer.predict(1000 * POINTS), rtol=1e-4, atol=1e-2)
+    assert samples_in((tmp_path / "weights.safetensors").read_bytes()) == 0
+
+
+def test_what_an_earlier_training_has_left_is_not_made_by_the_program(tmp_path):
+    train(SoloWorld(), first := network(), tmp_path / "first")
+    for name, model in (("loaded", mpitrain.load(tmp_path / "first", network())), ("same", first)):
+        train(SoloWorld(), model, tmp_path / name)
+        assert samples_in((tmp_path / name / "weights.safetensors").read_bytes()) == 0
 
 
 class Talker(nn.Module):
@@ -112,6 +144,7 @@ class Talker(nn.Module):
     def __call__(self, x):
         if self.training:
             self.total = self.world.allreduce(np.array(nn.stop_gradient(x)).sum(axis=0)) / 100
+            self.norm = float(np.linalg.norm(self.total))
         return self.linear(x - getattr(self, "total", 0))
 
 
@@ -121,6 +154,7 @@ def test_an_attribute_that_no_trial_can_judge_is_refused_by_its_name(tmp_path, c
     assert "total: the outputs may need this attribute" in capsys.readouterr().err
     with pytest.raises(UsageError, match="total: the outputs may need"):
         nn.load_weights(Talker(SoloWorld()), open_weights(tmp_path / "run/weights.safetensors"))
+    assert open_weights(tmp_path / "run/weights.safetensors")["norm"] > 0
     assert mpitrain.load(tmp_path / "run", Talker(SoloWorld())).total.shape == (5,)
 
 

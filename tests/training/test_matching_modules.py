@@ -46,9 +46,9 @@ CODES = {  # with the layers that cannot be matched to other columns, and to oth
 }
 
 
-def table(path, columns="a,b,c", classes=("cat", "dog", "eel")):
+def table(path, columns="a,b,c", classes=("cat", "dog", "eel"), shift=0):
     """Return the points as a table. Its columns and classes are numbered in the order of their names."""
-    rows = (f"{a},{b},{c},{classes[label]}\n" for (a, b, c), label in zip(POINTS, LABELS, strict=True))
+    rows = (f"{a},{b},{c},{classes[label]}\n" for (a, b, c), label in zip(POINTS + shift, LABELS, strict=True))
     path.write_text(f"{columns},kind\n" + "".join(rows))
     return load(path, target="kind")
 
@@ -76,7 +76,7 @@ def test_a_module_gets_its_columns_and_classes_by_name_or_is_refused(tmp_path, n
     expected = first.predict(WITHOUT_A)
     for samples, refused, inputs, classes in (
         (table(tmp_path / "b.csv", columns="z,b,c"), for_columns, POINTS[:, [1, 2, 0]], [0, 1, 2]),
-        (table(tmp_path / "c.csv", classes=("cat", "dog", "ant")), for_classes, WITHOUT_A, [None, 0, 1]),
+        (table(tmp_path / "c.csv", classes=("cat", "dog", "ant"), shift=0.01), for_classes, WITHOUT_A, [None, 0, 1]),
     ):
 
         def start(samples=samples, **options):
@@ -98,7 +98,7 @@ def test_a_module_gets_its_columns_and_classes_by_name_or_is_refused(tmp_path, n
 def test_all_ranks_match_or_refuse(tmp_path, ranks):
     plain, weights = CODES["plain"][0], CODES["weights"][0]
     expected = fitted(Net(plain), table(tmp_path / "a.csv"), run := tmp_path / "run").predict(WITHOUT_A)
-    samples = table(tmp_path / "b.csv", columns="z,b,c", classes=("cat", "dog", "ant"))
+    samples = table(tmp_path / "b.csv", columns="z,b,c", classes=("cat", "dog", "ant"), shift=0.01)
 
     def program(world):
         named_for_reinitialise(lambda: trainer(Net(weights), samples, world, initial=run))

@@ -8,34 +8,37 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.nn.program_state import Generators
+
 
 class SampleArrays:
-    """Watches the arrays among the objects that the `samples` hold, from the `start` on. Steps read the `trained` ones.
+    """Watches the arrays among the `objects` that the `samples` hold, from the `start` on.
 
     An array is known by the checksum of its first content, which the next start gives it, too. One that changes before
-    any hook could have done so belongs to the samples themselves, as a cache does, and is not watched.
+    the first hook belongs to the samples themselves, as a cache does, and is not watched.
     """
 
-    def __init__(self, samples: Iterable[Any], trained: Iterable[Any]):
-        self._found, self._trained = _arrays_among(samples), _arrays_among(trained)
+    def __init__(self, samples: Any, objects: list[Any]):
+        self._samples, self._objects = samples, objects
         self._watched: dict[str, tuple[np.ndarray, int]] = {}  # each with its checksum
-        self._restored, self._hooks = set[str](), set[str]()
+        self._restored, self._has_had_hook = set[str](), False
 
     def start(self) -> None:
-        """Note what the arrays hold now."""
+        """Note what the arrays hold now. Then read a held-out sample, as the first step will read others."""
         alike = Counter[str]()
-        for array in self._found.values():
+        for array in _arrays_among(self._objects).values():
             alike[name := f"{(checksum := _checksum(array)):08x} {array.dtype} {array.shape}"] += 1
             self._watched[f"{name} {alike[name]}"] = array, checksum
+        if self._watched and (count := self._samples.test_count):
+            generators = Generators(self._objects)
+            self._samples.test_batch(slice(count - 1, count))
+            generators.put_back()
 
-    def before(self, hook: str) -> None:
-        """Before the first call of a `hook`, give up the arrays that have changed by being read."""
-        if hook not in self._hooks:
-            for name, array in self.changed().items():
-                was_read = not self._hooks or (hook == "after_evaluation" and id(array) not in self._trained)
-                if was_read and name not in self._restored:
-                    del self._watched[name]
-            self._hooks.add(hook)
+    def before_hook(self) -> None:
+        """Before the first hook, give up the arrays that have changed by being read."""
+        for name in () if self._has_had_hook else self.changed().keys() - self._restored:
+            del self._watched[name]
+        self._has_had_hook = True
 
     def changed(self) -> dict[str, np.ndarray]:
         """Return the arrays that have changed, by name."""

@@ -67,8 +67,7 @@ class SetByCallbacks:
         is_stream = isinstance(samples, Stream)  # which has a watch of its own
         found = [] if is_stream else reachable(samples, through_all=True)
         self._of_samples = {id(one): one for one in found if type(one) is np.ndarray}
-        trained = reachable(samples.train, through_all=True) if isinstance(samples, DatasetSamples) else found
-        self.arrays = SampleArrays(found, trained)
+        self.arrays = SampleArrays(samples, list(found))
         if isinstance(samples, DatasetSamples):
             roots = {SAMPLES: samples.train.dataset, "collate": samples.collate, **roots}
             roots["held out"] = samples.test.dataset
@@ -111,7 +110,7 @@ class SetByCallbacks:
         if hook in ("on_start", "on_end"):
             yield
             return
-        self.arrays.before(hook)
+        self.arrays.before_hook()
         before, began = {path: holder.values() for path, holder in self._holders.items()}, clocks()
         functions = [watch.space.get(name) for _, watch, name in self._functions]
         yield

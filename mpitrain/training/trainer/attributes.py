@@ -14,11 +14,13 @@ import json
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from types import ModuleType
 from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpitrain.base.array import towards
 from mpitrain.base.process.ownership import package_of
 from mpitrain.engines.agreement import agreed, differs, text_of
 from mpitrain.nn.attributes import MISSING, Attributes, Decoder, Encoded, digest_of, public_tree
@@ -78,7 +80,7 @@ class LayerAttributes:
             path: Attributes(vars(layer), omitted_names(layer), package_of(type(layer)), are_weights=True)
             for path, layer in self._layers.items()
         }
-        self._needed = NeededAttributes(self._watches)
+        self._needed = NeededAttributes(partial(_as_made, self._layers, self._watches))
         held = (one for watch in self._watches.values() for one in watch.foreign)
         self._communicates = any(isinstance(one, World | Mesh) for one in held) or any(
             type(layer).communicates is not Layer.communicates for layer in self._layers.values()
@@ -196,7 +198,7 @@ class LayerAttributes:
             stored |= {key: Stored(one._replace(generators={}), False) for key, one in first_values.items()}
         for key in (key for key, one in stored.items() if asks and not (one.is_constant or one.own_values)):
             path, _, name = key.rpartition("/")
-            note_changing(self._layers[path], [name])
+            note_changing(self._layers[path], {name: self._watches[path].made.get(name)})
         return dict(sorted(stored.items())), differing
 
     @contextmanager
@@ -343,7 +345,8 @@ class LayerAttributes:
         self._swaps, self._has_stepped = [], step > 0
         world, watches = self._mesh.world, self.working()
         for path, watch in watches.items() if self._steps else ():  # what was constant until the checkpoint goes back
-            note_changing(self._layers[path], [name for name, one in watch.changed().items() if one.has_arrays])
+            changed = (name for name, one in watch.changed().items() if one.has_arrays)
+            note_changing(self._layers[path], {name: watch.made.get(name) for name in changed})
         arrays = saved.broadcast(world, [key for key in saved.keys if key.startswith(f"{LAYERS}/")])
         weights = {key.partition("/")[2]: array for key, array in arrays.items()}
         own = read_by_rank(self._mesh, LAYERS, saved, self._starts())
@@ -362,12 +365,18 @@ class LayerAttributes:
         self._show()
 
 
+def _as_made(layers: Mapping[str, Layer], watches: Mapping[str, Attributes], key: str) -> Encoded | None:
+    """Return an attribute as it was before any training; None if it was not there."""
+    path, _, name = key.rpartition("/")
+    return vars(layers[path]).get(CHANGING, {}).get(name, watches[path].made.get(name))
+
+
 def _moved(own: Encoded | None, target: Encoded, decay: float) -> Encoded:
     """Return the moving average of the floats in an attribute, and the `target`'s of all else."""
     if own is None or own.outline() != target.outline():
         return target
     floats = {name: array for name, array in target.arrays.items() if array.dtype.kind == "f"}
-    means = {name: array + decay * (own.arrays[name] - array) for name, array in floats.items()}
+    means = {name: towards(array, own.arrays[name], decay) for name, array in floats.items()}
     return target._replace(arrays={**target.arrays, **means})
 
 

@@ -1,24 +1,31 @@
 """Which of the attributes that a training changes belong in a file of weights. The others may be samples.
 
-    declared    arrays and numbers that the program has made, and whose shapes stay: always there
-    the rest    there if the outputs change without it, or with NaN in its place
+A file gets the first of these that gives the outputs of the whole attribute, whatever numbers stand in the rest:
 
-If no trial can tell, the file says that it lacks the attribute; see nn/layer_attributes.py.
+    declared    the arrays and numbers that the program has made, as far as they keep their shapes
+    steady      all but the arrays whose shapes follow those of a batch
+    the whole
+
+If no trial can tell, it gets single numbers, and says that it lacks any other rest; see nn/layer_attributes.py.
 """
 
 import json
-from collections.abc import Callable, Collection, Mapping
-from functools import partial
+from collections.abc import Callable, Collection, Iterator, Mapping
+from functools import cache, partial
+from math import prod
 from types import ModuleType
 from typing import Any, Protocol
 
 import numpy as np
 
 from mpitrain.nn.attributes import LARGE, MISSING, OWN, Attributes, Decoder, Encoded
-from mpitrain.nn.layer_attributes import Stored, array_names
+from mpitrain.nn.layer_attributes import Stored, arrays_in
 from mpitrain.world import World
 
-Change = Callable[[], object]
+DECLARED, STEADY, WHOLE, IN_DOUBT = range(4)
+
+SPOILT = (np.nan, -1e4, 1e4)
+"""What stands for the numbers that a file lacks. NaN spreads through arithmetic, and the others turn comparisons."""
 
 
 class Forwards(Protocol):
@@ -26,25 +33,32 @@ class Forwards(Protocol):
 
     def after_forwards(self, look: Callable[[], object]) -> None: ...
 
-    def comparison(self) -> Callable[[Change], bool] | None: ...
+    def comparison(self) -> Callable[[Callable[[], object]], bool] | None: ...
 
 
 class NeededAttributes:
-    """Sorts out the attributes in some `watches` by path, and knows them by keys such as `block/mean`."""
+    """Knows attributes by keys such as `block/mean`. `made` returns what the program had made of one, if anything."""
 
-    def __init__(self, watches: Mapping[str, Attributes]):
-        self._made = {f"{path}/{name}": one for path, watch in watches.items() for name, one in watch.made.items()}
-        self._tried = set[tuple[str, str]]()  # each key with the arrays that have seemed declared in a trial
-        self._reshaped = set[str]()  # the keys in which a forward gives other shapes to these
-        self._is_needed: dict[str, bool | None] = {}
+    def __init__(self, made: Callable[[str], Encoded | None]):
+        self._made = made
+        self._is_steady: dict[tuple[str, str], bool] = {}  # by key, and the name of an array
+        self._levels: dict[str, int] = {}
 
     def sorted_out(self, stored: Mapping[str, Stored]) -> dict[str, Stored]:
         """Return attributes with what the last trial has found. Those that it has not seen are whole."""
         found = dict(stored)
-        for key in (key for key in _changing(stored) if not self._is_needed.get(key, True)):
-            if (tree := self._declared(key, stored[key].value.tree)) != stored[key].value.tree:
-                found[key] = stored[key]._replace(in_files=tree, is_in_doubt=self._is_needed[key] is None)
+        for key in _changing(stored):
+            level, whole = self._levels.get(key, WHOLE), stored[key].value.tree
+            if (tree := self._part(key, whole, level)) != whole:
+                found[key] = stored[key]._replace(in_files=tree, is_in_doubt=level == IN_DOUBT)
         return found
+
+    def _part(self, key: str, tree: Any, level: int) -> Any:
+        """Return the part of an attribute's tree that a file gets at a `level`."""
+        if level == WHOLE or (level == IN_DOUBT and _is_few(tree)):
+            return tree
+        tree = _mapped(tree, lambda one: one if self._is_steady.get((key, _name(one)), True) else OWN)
+        return tree if level == STEADY else OWN if (made := self._made(key)) is None else declared(tree, made.tree)
 
     def try_out(
         self,
@@ -54,59 +68,56 @@ class NeededAttributes:
         make_trial: Callable[[], Forwards],
         xp: ModuleType,
     ) -> None:
-        """Find out which attributes the outputs need. This rank computes with the `working` watches. Collective."""
-        if not (keys := [key for key in _changing(stored) if not self._is_needed.get(key)]):
+        """Find out what the outputs need. This rank computes with the `working` watches, by path. Collective."""
+        keys, trial = [key for key in _changing(stored) if self._levels.get(key) != WHOLE], cache(make_trial)
+        places = ((key, *key.rpartition("/")[::2]) for key in keys)
+        own = {key: (working[path], name) for key, path, name in places if path in working}
+        own = {key: (watch, name) for key, (watch, name) in own.items() if name in watch.space}
+
+        def anywhere(among: list[Any], holding: Collection[Any]) -> list[Any]:
+            flags = world.allreduce(np.array([one in holding for one in among], np.int32), "max") if among else ()
+            return [one for one, flag in zip(among, flags, strict=True) if flag]
+
+        def shapes() -> set[tuple[str, str, str]]:
+            trees = {key: watch.whole(name).tree for key, (watch, name) in own.items() if name in watch.space}
+            return {(key, one["name"], str(one["shape"])) for key, tree in trees.items() for one in arrays_in(tree)}
+
+        arrays = ((key, one["name"]) for key in keys for one in arrays_in(stored[key].value.tree) if one["shape"])
+        if new := [one for one in arrays if one not in self._is_steady]:
+            before, varying = shapes(), set[tuple[str, str]]()
+            trial().after_forwards(lambda: varying.update(one[:2] for one in before - shapes()))
+            self._is_steady |= dict.fromkeys(new, True) | dict.fromkeys(anywhere(new, varying), False)
+        trees = {key: stored[key].value.tree for key in keys}
+        keys = anywhere(keys, [key for key, tree in trees.items() if self._part(key, tree, DECLARED) != tree])
+        if not keys or (is_same := trial().comparison()) is None:
+            self._levels |= dict.fromkeys(keys, IN_DOUBT)
             return
-        own = {key: (working[path], name) for key in keys for path, _, name in [key.rpartition("/")] if path in working}
 
-        def anywhere(keys: list[str], holding: Collection[str]) -> list[str]:
-            flags = world.allreduce(np.array([key in holding for key in keys], np.int32), "max")
-            return [key for key, flag in zip(keys, flags, strict=True) if flag]
+        def suffice(levels: Mapping[str, int]) -> bool:
+            return all(is_same(partial(self._change, own, levels, number, xp)) for number in (None, *SPOILT))
 
-        def trees() -> dict[str, Any]:
-            return {key: watch.whole(name).tree for key, (watch, name) in own.items() if name in watch.space}
+        levels = {key: STEADY if self._levels.get(key) == STEADY else DECLARED for key in keys}
+        if not suffice(levels):
+            levels = {}
+            for key in keys:
+                levels[key] = next((one for one in (DECLARED, STEADY) if suffice(levels | {key: one})), WHOLE)
+        self._levels |= levels
 
-        trial = None
-        before, reshaped = {key: self._declared(key, tree) for key, tree in trees().items()}, set[str]()
-        arrays = {(key, name) for key, tree in before.items() for name in array_names(tree)}
-        if anywhere(keys, {key for key, _ in arrays - self._tried}):
-
-            def look() -> None:
-                now = trees()
-                reshaped.update(key for key, tree in before.items() if declared(tree, now.get(key)) != tree)
-
-            (trial := make_trial()).after_forwards(look)
-            self._tried |= arrays
-            self._reshaped.update(anywhere(keys, reshaped))
-        keys = anywhere(keys, [key for key in keys if self._declared(key, tree := stored[key].value.tree) != tree])
-        if not keys:
-            return
-        is_same = (trial or make_trial()).comparison()
-
-        def can_lack(lacking: list[str], spoilt: list[str]) -> bool:
-            changes = (partial(self._change, own, *how, xp) for how in ((lacking, False), (spoilt, True)))
-            return is_same is not None and all(map(is_same, changes))
-
-        spare = list(keys) if can_lack(keys, keys) else []
-        for key in [] if spare else keys:
-            spare += [key] if can_lack([*spare, key], [key]) else []
-        self._is_needed |= {key: None if is_same is None else key not in spare for key in keys}
-
-    def _declared(self, key: str, tree: Any) -> Any:
-        return OWN if key not in self._made or key in self._reshaped else declared(tree, self._made[key].tree)
-
-    def _change(self, own: Mapping[str, tuple[Attributes, str]], keys: list[str], spoils: bool, xp: ModuleType) -> None:
-        """Give some attributes what a new model would get from a file; or, if it `spoils`, NaN for what that lacks."""
-        for key, (watch, name) in ((key, own[key]) for key in keys if key in own and own[key][1] in own[key][0].space):
-            now, value = watch.whole(name), watch.space[name]
-            decoder, tree = Decoder(watch.package, xp, in_place=False), self._declared(key, now.tree)
-            if spoils:
-                floats = {at for at, one in now.arrays.items() if one.dtype.kind == "f"} - array_names(tree)
-                now = now._replace(arrays={at: one * np.nan if at in floats else one for at, one in now.arrays.items()})
-                value = decoder.restored(now, value)
+    def _change(
+        self, own: Mapping[str, tuple[Attributes, str]], levels: Mapping[str, int], number: float | None, xp: ModuleType
+    ) -> None:
+        """Give attributes what a new model would get from a file; or put a `number` into all that the file lacks."""
+        for key in (key for key, level in levels.items() if key in own and level != WHOLE):
+            watch, name = own[key]
+            now, value, decoder = watch.whole(name), watch.space[name], Decoder(watch.package, xp, in_place=False)
+            part = self._part(key, now.tree, levels[key])
+            if number is None:
+                first = MISSING if (made := self._made(key)) is None else decoder.restored(made, value)
+                value = decoder.restored(now._replace(tree=part), first)
             else:
-                first = decoder.restored(self._made[key], value) if key in self._made else MISSING
-                value = decoder.restored(Encoded(tree, now.arrays, now.generators), first)
+                kept = {one["name"] for one in arrays_in(part)}
+                arrays = {at: one if at in kept else _filled(one, number) for at, one in now.arrays.items()}
+                value = decoder.restored(Encoded(_spoilt(now.tree, part, number), arrays, now.generators), value)
             watch.space[name] = value
             if value is MISSING:
                 del watch.space[name]
@@ -116,34 +127,76 @@ def _changing(stored: Mapping[str, Stored]) -> list[str]:
     return sorted(key for key, one in stored.items() if not (one.is_constant or one.own_values))
 
 
-def declared(tree: Any, other: Any) -> Any:
-    """Return a tree with `OWN` in the place of all that is not in an `other` one, but for the numbers."""
+def declared(tree: Any, made: Any) -> Any:
+    """Return a tree with `OWN` in the place of all that the program has not `made`. Numbers may have changed."""
     if _shape(tree) is not None:
-        return tree if _shape(tree) == _shape(other) else OWN
-    was_large = isinstance(other, dict) and "checksum" in other  # a watch has left out its plain values
-    if tree in (OWN, other) or (was_large and len(_items(tree)) >= LARGE and not array_names(tree)):
+        return tree if _shape(tree) == _shape(made) else OWN
+    was_large = isinstance(made, dict) and "checksum" in made  # a watch has left out its plain values
+    if tree in (OWN, made) or (was_large and len(_parts(tree)) >= LARGE and not any(arrays_in(tree))):
         return tree
-    if not (isinstance(tree, dict) and isinstance(other, dict) and tree["kind"] == other["kind"]):
+    if not (isinstance(tree, dict) and isinstance(made, dict) and tree["kind"] == made["kind"]):
         return OWN
-    found = dict(tree)
-    if "attributes" in tree:
-        own, parts = tree["attributes"], other.get("attributes", {})
-        found["attributes"] = {key: declared(one, parts[key]) for key, one in own.items() if key in parts}
-    if tree["kind"] == "dict":
-        parts = {json.dumps(key): one for key, one in other["items"]}
-        items = ((key, one, json.dumps(key)) for key, one in tree["items"])
-        found["items"] = [[key, declared(one, parts[text])] for key, one, text in items if text in parts]
-    elif tree["kind"] in ("list", "tuple", "deque") and len(tree["items"]) == len(other["items"]):
-        found["items"] = list(map(declared, tree["items"], other["items"]))
-        if OWN in found["items"] and tree["kind"] != "tuple":  # a queue, whose items all come the same way
+    if tree["kind"] in ("text", "enum", "set", "frozenset"):
+        return OWN
+    first = _parts(made)
+    parts = {at: declared(one, first[at]) for at, one in _parts(tree).items() if at in first}
+    if tree["kind"] in ("list", "deque", "tuple"):
+        is_queue = tree["kind"] != "tuple" and OWN in parts.values()  # whose items all come the same way
+        if is_queue or len(tree["items"]) != len(made["items"]):
             return OWN
-    elif tree["kind"] not in ("object", "foreign", "generator"):
-        return OWN
-    return found
+    return _with_parts(tree, parts)
 
 
-def _items(tree: Any) -> list[Any]:
-    return tree.get("items", []) if isinstance(tree, dict) else []
+def _parts(tree: Any) -> dict[tuple[str, Any], Any]:
+    """Return the trees of the attributes and the items in a tree, by their places."""
+    if not isinstance(tree, dict):
+        return {}
+    items = tree.get("items", ())
+    named = ((json.dumps(key), one) for key, one in items) if tree["kind"] == "dict" else enumerate(items)
+    found = {("attributes", name): one for name, one in tree.get("attributes", {}).items()}
+    return found | {("items", at): one for at, one in named}
+
+
+def _with_parts(tree: Any, parts: Mapping[tuple[str, Any], Any]) -> Any:
+    """Return a tree with other `_parts`."""
+    items = [[json.loads(at), one] if type(at) is str else one for (kind, at), one in parts.items() if kind == "items"]
+    found = {"items": items, "attributes": {at: one for (kind, at), one in parts.items() if kind == "attributes"}}
+    return {key: found.get(key, one) for key, one in tree.items()}
+
+
+def _mapped(tree: Any, change: Callable[[Any], Any]) -> Any:
+    """Return a tree with a `change` of each leaf."""
+    parts = _parts(tree)
+    return _with_parts(tree, {at: _mapped(one, change) for at, one in parts.items()}) if parts else change(tree)
+
+
+def _leaves(tree: Any) -> Iterator[Any]:
+    yield from (leaf for one in parts.values() for leaf in _leaves(one)) if (parts := _parts(tree)) else [tree]
+
+
+def _spoilt(tree: Any, kept: Any, number: float) -> Any:
+    """Return a tree with a `number` for each plain one that is not in its `kept` part."""
+    if parts := _parts(tree):
+        of_kept = _parts(kept)
+        return _with_parts(tree, {at: _spoilt(one, of_kept.get(at, OWN), number) for at, one in parts.items()})
+    return _filled(np.array(tree), number).item() if kept == OWN and isinstance(tree, int | float) else tree
+
+
+def _filled(array: np.ndarray, number: float) -> np.ndarray:
+    """Return an array like another, which is full of a `number`, or of the nearest that its type has."""
+    whole = 0 if np.isnan(number) else number
+    if array.dtype.kind in "iu":
+        return np.full_like(array, np.clip(whole, np.iinfo(array.dtype).min, np.iinfo(array.dtype).max))
+    return np.full_like(array, number if array.dtype.kind == "f" else whole)
+
+
+def _is_few(tree: Any) -> bool:
+    """Return whether a tree has too few numbers to be a sample: one, or a pair such as a range."""
+    return sum(prod(_shape(one) or ()) + (len(one) if isinstance(one, str) else 0) for one in _leaves(tree)) <= 2
+
+
+def _name(tree: Any) -> str:
+    return tree.get("name", "") if isinstance(tree, dict) else ""
 
 
 def _shape(tree: Any) -> list[int] | None:

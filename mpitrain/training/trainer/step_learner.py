@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.base.array import Array, namespace
+from mpitrain.base.array import Array, namespace, towards
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.models.task import Task
@@ -244,7 +244,7 @@ class StepLearner(BoundLearner):
         for name, array in own.items():
             target = namespace(array).asarray(theirs[name])
             if decay < 1:
-                array[...] = target + decay * (array - target)  # equal numbers keep their bits
+                array[...] = towards(target, array, decay)
         self.attributes.follow(leader.attributes, decay)
         if decay < 1:
             copy_marks(leader.network, self.network)

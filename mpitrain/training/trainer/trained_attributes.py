@@ -39,7 +39,7 @@ def join_attributes(world: World, model: Layer) -> None:
             if first_rank(world, is_per_rank) is None:
                 own = watch.whole(name) if starts is not None and name in watch.first else None
                 watch.restore(name, _mean(world, value, own)._replace(generators={}))
-                note_changing(layer, [name])
+                note_changing(layer, {name: watch.made.get(name)})
 
 
 def _mean(world: World, first: Encoded, own: Encoded | None) -> Encoded:

@@ -19,11 +19,12 @@ import zlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cached_property, partial
+from itertools import product
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.base.array import namespace
+from mpitrain.base.array import namespace, to_host
 from mpitrain.base.graph import Graph, arrays_of
 from mpitrain.base.process.global_generators import seeded
 from mpitrain.base.process.ownership import is_ours
@@ -222,30 +223,40 @@ class Trial:
         return first_rank(self._world, is_steady and not is_kept) is not None
 
     def after_forwards(self, look: Callable[[], object]) -> None:
-        """Call `look` after a forward in an evaluation, and after one in training. Not if the model communicates."""
-        for training in (False, True) if self._example is None else ():
+        """Call `look` after each of some forwards, in an evaluation and in training. Not if the model communicates."""
+        for batch, training in product(self._batches[-2:], (False, True)):
             with self._all_put_back():
-                self._one_output(training)
+                self._one_output(training, batch)
                 look()
 
     def comparison(self) -> Callable[[Callable[[], object]], bool] | None:
-        """Return what tells whether the outputs stay the same after a change; None if nothing can."""
-        if self._example is not None:
-            return None
+        """Return what tells whether all outputs stay the same after a change; None if nothing can."""
 
-        def outputs(batch: Batch | None, change: Callable[[], object] = lambda: None) -> list[Any] | None:
+        def outputs(batch: Batch | None, change: Callable[[], object] = lambda: None) -> list[np.ndarray] | None:
             with self._all_put_back():
                 change()
                 found = self._one_output(False, batch)
-            return found if first_rank(self._world, bool(self._errors)) is None else None
+            return None if self._errors else [to_host(one) for one in flattened(found)[0] if is_array(one)]
 
-        def are_same(one: list[Any] | None, other: list[Any] | None) -> bool:
-            is_same = one is not None and other is not None and Reading.of(one, other, "fp32").is_steady
+        def are_same(one: list[np.ndarray] | None, other: list[np.ndarray] | None) -> bool:
+            is_same = one is not None and other is not None and len(one) == len(other)
+            is_same = is_same and all(map(partial(np.array_equal, equal_nan=True), one or (), other or ()))
             return first_rank(self._world, not is_same) is None
 
-        batches = [None, *([self._first_held_out] if self._learner.samples.test_count else [])]
-        usual = [(batch, found) for batch in batches if are_same(found := outputs(batch), outputs(batch))]
+        usual = [(batch, found) for batch in self._batches if are_same(found := outputs(batch), outputs(batch))]
         return (lambda change: all(are_same(found, outputs(one, change)) for one, found in usual)) if usual else None
+
+    @cached_property
+    def _batches(self) -> list[Batch | None]:
+        """Some held-out and some training samples; None stands for the seeded inputs."""
+        learner, samples = self._learner, self._learner.samples
+        if self._example is not None:
+            return []
+        found = [None, *([self._first_held_out] if samples.test_count else [])]
+        if learner.batches.slab is None and not isinstance(samples, Stream):
+            with apart_from_programs(self._world):
+                found.append(learner.batches.checked(first_samples(samples).batch))
+        return found
 
     @contextmanager
     def _all_put_back(self) -> Iterator[None]:
