@@ -15,7 +15,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from mpitrain.collectives.graph_formats import read_with_library
+from mpitrain.collectives.graph_formats import SAYS_DIRECTED, read_with_library
 from mpitrain.collectives.graph_weights import MOST_RANKS, Edge, Round, of_edges, of_matrix, of_nodes, sorted_nodes
 from mpitrain.collectives.source_lines import seen
 from mpitrain.errors import ScheduleError
@@ -24,9 +24,6 @@ EXPECTED = "expected an edge such as `0 1` or `0 -> 1` in each line, or a square
 
 COMMENT = re.compile(r"#(?!N/A|[A-Z/0]+[!?])|\{|^\s*%")
 """networkx writes the attributes of an edge in braces. The error of a spreadsheet, such as #REF!, is no comment."""
-
-SAYS_DIRECTED = re.compile(r"^(#\s*directed graph|%\s*asym)\b", re.IGNORECASE | re.MULTILINE)
-"""The headers of SNAP and of KONECT."""
 
 MOST_BYTES = 1 << 29
 
@@ -75,7 +72,7 @@ def parsed(content: bytes, source: str) -> Any:
 
 def _of_text(text: str, source: str) -> Round:
     """Return the round of a list of edges, or of a matrix."""
-    lines = _without_index(_lines_of(text, source))
+    lines = _without_index(_lines_of(SAYS_DIRECTED.sub("", text), source))
     says_directed = bool(SAYS_DIRECTED.search(text))
     if _has_names(lines):
         return _of_named_edges(lines, says_directed)

@@ -12,6 +12,9 @@ from mpitrain.errors import ScheduleError
 LARGEST_MATRIX = 4096
 """The most ranks of a matrix with weights, which is made dense."""
 
+SAYS_DIRECTED = re.compile(r"^[ \t]*(?:[#%]+[ \t]*(?:directed|asym)|directed graph)\b.*", re.IGNORECASE | re.MULTILINE)
+"""A heading such as those of SNAP and KONECT."""
+
 GML = re.compile(r"^\s*graph\s*\[", re.MULTILINE)
 
 
@@ -51,7 +54,9 @@ def _graphml(networkx: Any, text: str, source: str) -> Round:
 
 
 def _adjacency_list(networkx: Any, text: str, source: str) -> Round:
-    return _of_networkx(networkx.parse_adjlist(filter(str.strip, text.splitlines())))
+    lines = (line for line in SAYS_DIRECTED.sub("", text).splitlines() if line.partition("#")[0].strip())
+    kind = networkx.DiGraph if SAYS_DIRECTED.search(text) else networkx.Graph
+    return _of_networkx(networkx.parse_adjlist(lines, create_using=kind))
 
 
 def _gml(networkx: Any, text: str, source: str) -> Round:

@@ -6,13 +6,13 @@ A column has one of four forms:
 
     {"items": [1, 2, ...]}                                  the tree of each value
     {"stack": ARRAY, "each": {"as": "scalar"}}              one array for small arrays or scalars that are alike
-    {"like": TREE, "keys": [...], "columns": [...]}         for dicts or objects with the same keys; or for sequences
+    {"like": TREE, "keys": [...], "columns": [...], ...}    for dicts or objects with the same keys; or for sequences
     {"order": [0, 0, 1, ...], "columns": [...]}             for a few kinds of rows: the column of each
 """
 
 from collections.abc import Callable, Iterator, Mapping
 from enum import Enum
-from itertools import compress, repeat
+from itertools import chain, compress, repeat
 from operator import attrgetter, eq
 from typing import Any, Protocol
 
@@ -41,7 +41,7 @@ def column_of(name: str, rows: list[Any], writer: Writer, depth: int = 0) -> dic
     """Return the column of some `rows`."""
     if (kinds := set(map(type, rows))) <= set(PLAIN):
         return {"items": rows}
-    forms = _forms(rows, writer) if len(kinds) == 1 else list(map(type, rows))
+    forms: list[Any] = _forms(rows, writer) if len(kinds) == 1 else list(map(type, rows))
     numbers = {form: number for number, form in enumerate(dict.fromkeys(forms))}
     if depth >= DEEPEST or not 0 < len(numbers) <= WIDEST:
         return {"items": [writer._tree(f"{name}.{at}", one) for at, one in enumerate(rows)]}
@@ -55,11 +55,12 @@ def column_of(name: str, rows: list[Any], writer: Writer, depth: int = 0) -> dic
     is_sequence = isinstance(first, list | tuple)
     kind = "tuple" if isinstance(first, tuple) else type(first).__name__ if type(first) in (list, dict) else "object"
     keys = list(range(len(first)) if is_sequence else forms[0])
-    parts = rows if is_sequence else map(dict.values, rows if kind == "dict" else map(vars, rows))
+    spaces: Any = map(vars, rows) if kind == "object" else rows
+    parts = rows if is_sequence else map(dict.values, spaces)
     named = zip(keys, zip(*parts, strict=True), strict=True)
     columns = [column_of(f"{name}.{key}", list(one), writer, depth + 1) for key, one in named]
     like = {"kind": kind, "class": type(first).__qualname__, "module": type(first).__module__}
-    return {"like": like, "keys": keys, "columns": columns}
+    return {"like": like, "keys": keys, "columns": columns, "count": len(rows)}
 
 
 def _forms(rows: list[Any], writer: Writer) -> list[Any]:
@@ -72,11 +73,11 @@ def _forms(rows: list[Any], writer: Writer) -> list[Any]:
     if isinstance(first, Enum) or not writer.opens(rows):
         return []
     if kind is list or (isinstance(first, tuple) and not hasattr(first, "__dict__")):
-        return list(map(len, rows)) if 0 < min(map(len, rows)) <= max(map(len, rows)) <= WIDEST else []
+        return list(map(len, rows)) if max(map(len, rows)) <= WIDEST else []
     if kind is not dict and (kind.__base__ is not object or not hasattr(first, "__dict__")):
         return []
     forms = list(map(tuple, rows if kind is dict else map(vars, rows)))
-    are_named = all(0 < len(keys) <= WIDEST and set(map(type, keys)) == {str} for keys in set(forms))
+    are_named = set(map(type, chain.from_iterable(forms))) <= {str, int} and max(map(len, forms)) <= WIDEST
     return forms if are_named else []
 
 
@@ -124,7 +125,7 @@ def _rows(column: Mapping[str, Any], arrays: dict[str, np.ndarray]) -> Iterator[
         groups = [_rows(one, arrays) for one in column["columns"]]
         yield from (next(groups[at]) for at in column["order"])
     else:
-        for parts in zip(*(_rows(one, arrays) for one in column["columns"]), strict=True):
+        for _, *parts in zip(range(column["count"]), *(_rows(one, arrays) for one in column["columns"]), strict=True):
             named, kind = zip(column["keys"], parts, strict=True), column["like"]["kind"]
             items = list(map(list, named) if kind == "dict" else parts)
             yield column["like"] | ({"attributes": dict(named)} if kind == "object" else {"items": items})

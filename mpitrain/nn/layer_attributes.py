@@ -39,12 +39,14 @@ BOUND = ("values", "gradients", "running", "path", "_draws_outside", CHANGING)
 class Stored(NamedTuple):
     """An attribute among the weights. One whose ranks have `own_values` by design has no `value` there.
 
-    `in_files` is the tree of the part that a file of weights gets; None if that is all.
+    `constants` name those arrays of a changing value that no training has changed. `in_files` is the tree of the part
+    that a file of weights gets; None if that is all.
     """
 
     value: Encoded
     is_constant: bool
     own_values: bool = False
+    constants: Collection[str] = ()
     in_files: Any = None
     is_in_doubt: bool = False
 
@@ -92,7 +94,7 @@ def note_changing(layer: Layer, made: Mapping[str, Encoded | None]) -> None:
 def as_weights(path: str, attributes: Mapping[str, Stored], taken: Collection[str]) -> dict[str, np.ndarray]:
     """Return the entries among the weights for the `attributes` of one layer. Other weights have `taken` some names."""
     found, index = dict[str, np.ndarray](), {}
-    for name, (value, is_constant, own_values, in_files, is_in_doubt) in attributes.items():
+    for name, (value, is_constant, own_values, constants, in_files, is_in_doubt) in attributes.items():
         keys = {}
         for key, array in value.arrays.items():
             keys[key] = key
@@ -101,6 +103,7 @@ def as_weights(path: str, attributes: Mapping[str, Stored], taken: Collection[st
             found[joined(path, keys[key])] = array
         tree = public_tree(value.tree, name)
         index[name] = {"tree": tree, "arrays": keys, "constant": is_constant, "own_values": own_values}
+        index[name] |= {"constants": list(constants)} if constants else {}
         index[name] |= {} if in_files is None else {"in_files": public_tree(in_files, name), "in_doubt": is_in_doubt}
     return found | _as_entry(path, index)
 
@@ -163,7 +166,8 @@ def _stored_in(weights: Mapping[str, Any]) -> Iterator[tuple[str, str, Stored, l
         for name, one in index.items():
             names = {own: joined(path, key) for own, key in one["arrays"].items() if joined(path, key) in weights}
             value = Encoded(one["tree"], {own: weights[key] for own, key in names.items()}, {})
-            yield path, name, Stored(value, one["constant"], one["own_values"]), list(names.values())
+            stored = Stored(value, one["constant"], one["own_values"], one.get("constants", ()))
+            yield path, name, stored, list(names.values())
 
 
 def attribute_arrays(weights: Mapping[str, Any]) -> list[str]:
@@ -208,7 +212,7 @@ def give_attributes(
         keeps_shapes: Whether an array of another shape stays even if it is no constant, as for a new head.
     """
     refuse_lacking(weights, holders)
-    for path, name, (value, is_constant, own_values, *_), _ in _stored_in(weights):
+    for path, name, (value, is_constant, own_values, constants, *_), _ in _stored_in(weights):
         if (layer := holders.get(path)) is None or name in omitted_names(layer) or name.startswith("__"):
             continue
         if own_values and not own:
@@ -223,16 +227,18 @@ def give_attributes(
         given = Encoder(package).encode(name, present)
         if isinstance(present, Layer) or (keeps_shapes and given.has_arrays and _shapes(given) != _shapes(value)):
             continue
+        is_wanted = name in vars(layer).get(CHANGING, ()) or name in names_in(layer, "as_stored")
+        is_alike = is_constant and given.has_arrays and _shapes(given) == _shapes(value)
+        compared = [key for key, one in given.arrays.items() if is_alike or (key in constants and one.ndim)]
+        if not (is_wanted or all(_is_close(given.arrays[key], value.arrays.get(key)) for key in compared)):
+            raise UsageError(
+                f"{joined(path, name)}: this model's array differs from the stored one, expected the same; give "
+                f'{type(layer).__name__} as_stored = ("{name}",) to take the stored array, or not_stored = '
+                f'("{name}",) to keep its own'
+            )
         if is_constant and given.has_arrays:
             if not _needs_stored_arrays(given, value):
                 continue
-            is_wanted = name in vars(layer).get(CHANGING, ()) or name in names_in(layer, "as_stored")
-            if not (is_wanted or _is_close(given, value)):
-                raise UsageError(
-                    f"{joined(path, name)}: this model's array differs from the stored one, expected the same; give "
-                    f'{type(layer).__name__} as_stored = ("{name}",) to take the stored array, or not_stored = '
-                    f'("{name}",) to keep its own'
-                )
             value = given._replace(arrays=value.arrays, generators={})  # the rest of it is the program's to say
         with parsing(f"{joined(path, name)}: damaged", "expected the shape that it was stored with", *DAMAGE):
             restored = Decoder(package, xp, in_place=not is_constant).restored(value, present)
@@ -254,12 +260,11 @@ def _needs_stored_arrays(given: Encoded, stored: Encoded) -> bool:
     return _shapes(given) == _shapes(stored) and any(own.tobytes() != theirs.tobytes() for own, theirs in pairs)
 
 
-def _is_close(given: Encoded, stored: Encoded) -> bool:
-    """Return whether the arrays of two constants differ only as those of two processors or libraries do."""
-    pairs = ((array, np.asarray(stored.arrays[name])) for name, array in given.arrays.items())
-    return all(
-        np.allclose(own, theirs, 1e-5, 1e-6 * abs(own[np.isfinite(own)]).max(initial=0).clip(max=1), equal_nan=True)
-        if own.dtype.kind == "f"
-        else np.array_equal(own, theirs)
-        for own, theirs in pairs
-    )
+def _is_close(own: np.ndarray, stored: Any) -> bool:
+    """Return whether two arrays differ only as those of two processors or libraries do; or cannot be compared."""
+    if stored is None or own.shape != np.shape(stored):
+        return True
+    if own.dtype.kind != "f":
+        return np.array_equal(own, stored)
+    least = 1e-6 * min(1, abs(own[np.isfinite(own)]).max(initial=0))
+    return np.allclose(own, np.asarray(stored), 1e-5, least, equal_nan=True)

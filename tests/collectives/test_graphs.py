@@ -18,6 +18,7 @@ import mpitrain
 from mpitrain import CollectiveMismatch, Network, ScheduleError, UsageError, virtual
 from mpitrain.analysis.consensus import checked_graph, consensus, each_round, mixed, neighbours_of
 from mpitrain.collectives.catalogue import CATALOGUE, as_schedule, gossip_named, listed
+from mpitrain.collectives.graph_files import parsed
 from mpitrain.collectives.mixing import mean_of, push
 
 SIZES = [1, 2, 3, 5, 8]
@@ -475,3 +476,10 @@ def test_the_price_of_a_large_graph_sees_its_one_busier_rank():
     assert mpitrain.price(graph, 1, Network.flat(alpha=0, beta=1, gamma=0)) == 6
     graph.add_edge(1777, 2999)
     assert mpitrain.price(graph, 1, Network.flat(alpha=0, beta=1, gamma=0)) >= 7
+
+
+@pytest.mark.parametrize("heading", ["% Directed graph", " ## Directed Gnutella network", "Directed graph"])
+@pytest.mark.parametrize("name", ["ring.txt", "ring.adjlist"])
+def test_any_heading_that_says_so_makes_a_graph_directed(heading, name):
+    assert set(parsed(f"{heading}\n0 1\n1 2\n2 0\n".encode(), name).weights) == {(0, 1), (1, 2), (2, 0)}
+    assert len(parsed(b"# Undirected graph\n0 1\n1 2\n2 0\n", name).weights) == 6

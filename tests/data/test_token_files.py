@@ -66,6 +66,13 @@ def test_a_bare_file_with_wider_tokens_needs_their_width(tmp_path, bits, vocabul
     assert tokens_in(tmp_path / "a.bin", token_bits=16)[:2] == [tokens[0] % 65536, tokens[0] // 65536]
 
 
+def test_negative_padding_does_not_hide_the_width(tmp_path):
+    tokens = np.random.default_rng(0).integers(0, 128_256, 1003).astype("<i4")
+    tokens[::100] = -100
+    tokens.tofile(tmp_path / "a.bin")
+    assert "seem to have 32 bits" in refused(load, tmp_path / "a.bin")
+
+
 @pytest.mark.parametrize("vocabulary", [2, 4, 65, 256, 50_257])
 def test_a_bare_file_of_16_bits_is_read_however_small_its_tokens_are(tmp_path, vocabulary):
     (tokens := np.random.default_rng(0).zipf(1.5, 1003) % vocabulary).astype("<u2").tofile(tmp_path / "a.bin")

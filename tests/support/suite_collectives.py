@@ -220,6 +220,7 @@ def test_rounds_of_a_gossip_one_by_one_are_all_of_it(world, algorithm):
 def test_a_gossip_of_equal_numbers_changes_no_bit(world, dtype):
     """A third is no binary fraction: rounded, the weights of a ring do not add up to 1."""
     numbers = np.random.default_rng(0).normal(size=1003).astype(dtype)
+    numbers[[5, 1002]] = -np.inf, np.inf
     assert world.gossip(numbers.copy(), algorithm="ring").tobytes() == numbers.tobytes()
 
 

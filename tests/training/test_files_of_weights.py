@@ -1,7 +1,7 @@
 """A file of weights has what the outputs depend on, and no samples. A stored constant never replaces another."""
 
 from collections import deque
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
 from types import SimpleNamespace
 
 import numpy as np
@@ -198,6 +198,33 @@ def test_a_constant_that_differs_is_refused_with_both_cures(masked, start):
         assert model.mask_of_inputs.tolist() == TRAINED
 
 
+def test_a_constant_stays_one_after_it_was_taken_from_a_run(masked, tmp_path):
+    model = Masked(EDITED, as_stored=("mask_of_inputs",))
+    fit(STARTS["init_weights"](masked, model), tmp_path, progress="none")
+    with pytest.raises(UsageError, match="mask_of_inputs: this model's array differs"):
+        STARTS["init_weights"](tmp_path, Masked(EDITED))
+
+
+class Gate(nn.Module):
+    def __init__(self, mask):
+        self.linear, self.phase = nn.Linear(5, 2), "warm"
+        self.parts = SimpleNamespace(mask=np.float32(mask), calls=0, noise=np.random.default_rng().random(2))
+
+    def __call__(self, x):
+        if self.training:
+            self.parts.calls, self.phase = self.parts.calls + 1, "clip"
+            self.parts.noise *= 0.9
+        return self.linear(self.parts.mask * (x if self.phase == "warm" else np.clip(x, -50, 50)))
+
+
+def test_a_constant_beside_state_is_one_too_and_a_word_is_state(tmp_path):
+    predicted, weights = train(SoloWorld(), Gate([1] * 5), tmp_path)
+    nn.load_weights(model := Gate([1] * 5), weights)
+    np.testing.assert_allclose(model.predict(1000 * POINTS), predicted, atol=1e-4)
+    with pytest.raises(UsageError, match="parts: this model's array differs"):
+        mpitrain.load(tmp_path, Gate([1, 1, 1, 1, 0]))
+
+
 def test_a_new_model_can_keep_its_own_constant(masked):
     STARTS["init_weights"](masked, model := Masked(EDITED, not_stored=("mask_of_inputs",)))
     assert model.mask_of_inputs[2] > 0
@@ -224,5 +251,10 @@ def test_a_module_may_be_a_dataclass(tmp_path):
         def __call__(self, x):
             return self.head(np.tanh(self.first(x)))
 
+    for options in ({"frozen": True}, {"slots": True}):
+        kind = make_dataclass("Fixed", [("head", nn.Linear)], bases=(nn.Module,), **options)
+        kind.__call__ = lambda self, x: self.head(x)
+        with pytest.raises(UsageError, match="expected @dataclass without frozen or slots"):
+            train(SoloWorld(), kind(nn.Linear(5, 2)), tmp_path)
     predicted, _ = train(SoloWorld(), Network(), tmp_path)
     np.testing.assert_allclose(mpitrain.load(tmp_path, Network()).predict(1000 * POINTS), predicted, atol=1e-5)

@@ -72,6 +72,34 @@ def test_a_program(tmp_path, ranks, start, reader):
     assert virtual.run(lambda world: main(world, tmp_path / "b", other), ranks).results[0] > 0
 
 
+@pytest.mark.parametrize(("columns", "is_refused"), [("a,b,c,d,e", True), ("a,b,d", True), ("a,b,c,d,y", False)])
+def test_the_rows_are_known_among_other_columns(here, tmp_path, columns, is_refused):
+    assert here("--data", str(write_table(tmp_path / "table.csv", FIRST)), "--folder", "first", "--steps", "5")[0] == 0
+    known = dict(zip("abcd", POINTS.T.round(3), strict=True)) | dict(zip("exy", POINTS[::-1].T, strict=False))
+    if not is_refused:  # the same stations in another year
+        known["c"] = known["x"]
+    lines = [
+        ",".join([*(str(known[name][row]) for name in columns.split(",")), ("no", "yes")[LABELS[row]]])
+        for row in REORDERED
+    ]
+    (tmp_path / "table.csv").write_text("\n".join([f"{columns},label", *lines]))
+    code, _, errors = here(
+        *["--data", "table.csv", "--folder", "second", "--target", "label", "--init-weights", "first"]
+    )
+    assert (code, REFUSAL in errors) == (2 * is_refused, is_refused), errors
+
+
+def test_a_run_knows_the_rows_of_the_runs_before_it(here, tmp_path):
+    def train(rows, *options):
+        return here("--data", str(write_table(tmp_path / f"{rows[0]}.csv", rows)), *options)
+
+    assert train(FIRST, "--folder", "first", "--steps", "5")[0] == 0
+    assert train(OTHER, "--folder", "second", "--steps", "2", "--init-weights", "first")[0] == 0
+    assert here("--resume", "second", "--steps", "3")[0] == 0
+    assert REFUSAL in train(REORDERED, "--folder", "third", "--init-weights", "second")[2]
+    assert train(FIRST, "--folder", "fourth", "--steps", "2", "--init-weights", "second")[0] == 0
+
+
 def test_a_program_answers_for_its_own_split_and_may_begin_anew(tmp_path):
     model, items = nn.Sequential(nn.Linear(4, 2)), list(zip(POINTS, LABELS, strict=True))
 
@@ -95,6 +123,7 @@ DRAWS = {
     "Generator": lambda seed: np.random.default_rng(seed).random,
     "RandomState": lambda seed: np.random.RandomState(seed).rand,
     "Random": lambda seed: random.Random(seed).random,
+    "a new one each time": lambda seed: lambda: np.random.default_rng().random(),
 }
 
 

@@ -249,7 +249,7 @@ def _of_folder(request: Request) -> str:
         (path / name).stat().st_size % 3074 == 0 for name in ("train.bin", "test.bin")
     ):
         return "cifar100"
-    if top & set(opening.MOVIELENS):
+    if top & {*opening.MOVIELENS, "_delta_log"}:
         return "table"
     if any(re.fullmatch(r".*_TRAIN\.ts(\.gz)?", name) for name in top):
         return "ts"

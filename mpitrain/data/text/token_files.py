@@ -123,6 +123,7 @@ def _bare(path: Path, bits: int | None, vocabulary: int) -> TokenLayout:
 def _evident_bits(head: bytes) -> int:
     """Return the bits of the tokens that a file begins with: more than 16 if every second 16 bits are nearly 0."""
     parts = np.frombuffer(head, "<u2", len(head) // 8 * 4).reshape(-1, 4).astype(int)
+    parts = parts[(parts[:, 1::2] != 0xFFFF).all(axis=1)]  # negative numbers of 32 bits, as of padding
     if len(parts) < 16:
         return 16
     low, high = parts[:, ::2].max(), parts[:, 1::2].max()

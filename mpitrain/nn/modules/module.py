@@ -266,6 +266,7 @@ class Module(Inlined):
             found = tuple(first.values())
             if self.__parts is None or [(p, id(x)) for p, x in found] != [(p, id(x)) for p, x in self.__found]:
                 _check_no_cycle(self, type(self).__name__, {})
+                _check_dataclass(type(self))
                 self.__parts, self.__found = Container(_grouped(found), self.__ties), found
         assert self.__parts is not None
         return self.__parts
@@ -346,6 +347,14 @@ def _held_by(module: Module) -> Iterator[tuple[str, Layer]]:
     for name, value in vars(module).items():
         if not name.startswith("_Module__") and name not in ARRAYS:
             yield from _layers_in(name, value)
+
+
+def _check_dataclass(kind: type) -> None:
+    """Raise `UsageError` for a dataclass whose objects cannot have the attributes of a module."""
+    if (options := vars(kind).get("__dataclass_params__")) and (options.frozen or "__slots__" in vars(kind)):
+        raise UsageError(
+            f"{kind.__name__}: a module needs plain attributes, expected @dataclass without frozen or slots"
+        )
 
 
 def _check_no_cycle(layer: Layer, path: str, around: Mapping[int, str]) -> None:

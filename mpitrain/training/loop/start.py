@@ -37,7 +37,7 @@ from mpitrain.training.store.folder_lock import check_attempt, watch_lock
 from mpitrain.training.store.run_folder import MANIFEST, RunFolder
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.cleanup import close_when_unused
-from mpitrain.training.trainer.held_out import holds_out_others, refuse_trained_on, split_of
+from mpitrain.training.trainer.held_out import holds_out_others, refuse_trained_on, split_of, with_earlier
 from mpitrain.training.trainer.same_data import data_differ
 from mpitrain.training.trainer.state import load_saved
 from mpitrain.world import World
@@ -238,7 +238,8 @@ def resume(trainer: BaseTrainer, folder: OpenFolder) -> list[str]:
     """Load the folder's checkpoint into the trainer, if there is one; return what has changed since. Collective."""
     saved, world = folder.saved, trainer.world
     changed = [] if saved is None else _load(trainer, folder, saved)
-    folder.split = from_rank_0(world, lambda: split_of(trainer.samples))
+    earlier = with_earlier(trainer._main.split_at_start if saved is None else notes_of(world, saved).get("split", {}))
+    folder.split = from_rank_0(world, lambda: split_of(trainer.samples, earlier))
     return changed
 
 

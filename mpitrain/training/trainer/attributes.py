@@ -11,6 +11,7 @@ one rank alone can take the weights.
 """
 
 import json
+import zlib
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
@@ -80,6 +81,7 @@ class LayerAttributes:
             path: Attributes(vars(layer), omitted_names(layer), package_of(type(layer)), are_weights=True)
             for path, layer in self._layers.items()
         }
+        self._first_arrays: dict[str, dict[str, int]] | None = None  # their checksums, by the key of their attribute
         self._needed = NeededAttributes(partial(_as_made, self._layers, self._watches))
         held = (one for watch in self._watches.values() for one in watch.foreign)
         self._communicates = any(isinstance(one, World | Mesh) for one in held) or any(
@@ -96,6 +98,17 @@ class LayerAttributes:
         """Take note of the ranks, this rank's part of the model, its device, and whether it has the weights alone."""
         self._mesh, self._partition, self._xp = mesh, partition, xp
         self._may_differ = not has_all_weights  # the same on all ranks
+        if self._first_arrays is None:
+            self._take_constants(self._watches)
+
+    def _take_constants(self, watches: Mapping[str, Attributes], are_loaded: bool = False) -> None:
+        """Take the constants for first values, after some may have got a run's numbers."""
+        self._first_arrays = self._first_arrays or {}
+        for path, watch in watches.items():
+            changing = vars(self._layers[path]).get(CHANGING, ())
+            for name, one in watch.encoded([name for name in watch.names() if name not in changing]).items():
+                if one.has_arrays and (are_loaded or (name in watch.made and watch.made[name].has_arrays)):
+                    watch.first[name], self._first_arrays[f"{path}/{name}"] = one.digest(), _checksums(one)
 
     def workers(self) -> dict[str, Layer]:
         """Return the custom layers that compute on this rank, by path. These may be copies of the model's."""
@@ -196,9 +209,11 @@ class LayerAttributes:
             for key in averaged:
                 first_values[key] = mean_of(peers, first_values[key], own[key], peers.size)
             stored |= {key: Stored(one._replace(generators={}), False) for key, one in first_values.items()}
-        for key in (key for key, one in stored.items() if asks and not (one.is_constant or one.own_values)):
+        for key in [key for key, one in stored.items() if not (one.is_constant or one.own_values)]:
             path, _, name = key.rpartition("/")
-            note_changing(self._layers[path], {name: self._watches[path].made.get(name)})
+            same = _checksums(stored[key].value).items() & (self._first_arrays or {}).get(key, {}).items()
+            stored[key] = stored[key]._replace(constants=sorted(name for name, _ in same))
+            note_changing(self._layers[path], {name: self._watches[path].made.get(name)} if asks else {})
         return dict(sorted(stored.items())), differing
 
     @contextmanager
@@ -352,9 +367,7 @@ class LayerAttributes:
         own = read_by_rank(self._mesh, LAYERS, saved, self._starts())
         spaces = {path: watch.space for path, watch in watches.items()}
         agreed(world, lambda: give_attributes(self._layers, weights, self._xp, own.is_same_mesh, spaces))
-        for watch in self.working().values():  # a constant that was drawn anew has the stored numbers now
-            constants = {name: one for name, one in watch.changed().items() if name not in watch.known_to_change}
-            watch.first |= {name: one.digest() for name, one in constants.items() if one.has_arrays}
+        self._take_constants(self.working(), are_loaded=True)
         for key, one in own.entries.items():
             path, _, name = key.rpartition("/")
             if path in watches and (own.is_same_mesh or key not in own.differing):
@@ -363,6 +376,10 @@ class LayerAttributes:
                 watches[path].reseed([name], step)
         self.compare()
         self._show()
+
+
+def _checksums(value: Encoded) -> dict[str, int]:
+    return {name: zlib.crc32(np.ascontiguousarray(one).data) for name, one in value.arrays.items()}
 
 
 def _as_made(layers: Mapping[str, Layer], watches: Mapping[str, Attributes], key: str) -> Encoded | None:

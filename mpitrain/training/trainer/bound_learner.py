@@ -80,11 +80,12 @@ class BoundLearner:
         self._asked = run.options
         self.traffic = Traffic()
         self.attributes = LayerAttributes(given.model)
+        self.split_at_start: Mapping[str, Any] = {}  # of the run that has trained the first weights
         self._set_up(run, given)
 
     def _set_up(self, run: Description, given: Ingredients) -> None:
         parts = assemble(self.world, run, given, self.traffic)
-        run, given = parts.run, parts.given
+        run, given, self.split_at_start = parts.run, parts.given, self.split_at_start or parts.split
         self._run, self.passes, self.positions = run, parts.passes, parts.positions
         self.given, self.model, self.options = given._replace(samples=None, initial=None), given.model, run.options
         self.seed, self.precision = run.options.seed, run.options.precision

@@ -2,13 +2,15 @@
 
 import math
 import zlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import numpy as np
 
 from mpitrain.base.graph import Graph, arrays_of
 from mpitrain.data import Stream
+from mpitrain.data.readers.tables.features import feature_names
 from mpitrain.data.samples.adapters import DatasetSamples
 from mpitrain.data.samples.batch import as_batch
 from mpitrain.data.samples.labelled import Labelled
@@ -28,6 +30,12 @@ COMPARED, COMPARED_NUMBERS = 1 << 16, 1 << 22
 
 MARKS = 256
 """The most training samples whose checksums a run stores."""
+
+GROUPS, GROUPED = 4, 32
+"""A table's rows also have checksums of so many groups of its first columns of numbers: columns may come and go."""
+
+EARLIER = 8
+"""The most runs before it whose splits a run stores."""
 
 SEARCHED = 4096
 """The most samples of arrays whose checksums are made at once."""
@@ -115,9 +123,10 @@ def held_out_checksum(samples: Any, count: int | None = None) -> str:
     return f"{zlib.crc32(str(sums).encode()):08x}" if is_steady else ""
 
 
-def split_of(samples: Any) -> dict[str, Any]:
+def split_of(samples: Any, earlier: Sequence[Mapping[str, Any]] = ()) -> dict[str, Any]:
     """Return what a run stores of its samples: their counts, the `held_out_checksum`, and perhaps `marks_of` them.
 
+    The `earlier` splits are those of the runs that have trained its weights before.
     Raise `UsageError` for held-out samples that the first evaluation would refuse.
     """
     if isinstance(samples, Labelled):
@@ -125,7 +134,37 @@ def split_of(samples: Any) -> dict[str, Any]:
     if not (held_out := held_out_checksum(samples)):
         return {}
     marks = marks_of(samples) if _is_split_by_us(samples) else {}
-    return {"held_out": held_out, "count": int(samples.count), "test_count": int(samples.test_count), **marks}
+    split = {"held_out": held_out, "count": int(samples.count), "test_count": int(samples.test_count), **marks}
+    if marks and (places := _places_of_numbers(samples)):
+        groups = (list(places)[at:GROUPED:GROUPS] for at in range(min(GROUPS, len(places))))
+        split["groups"] = [
+            {"columns": names, **marks_of(samples, [places[name] for name in names])} for names in groups
+        ]
+        split["features"] = _features(samples)
+    others = [one for one in earlier if one.get("marks") and one != split][:EARLIER]
+    return split | ({"earlier": others} if others else {})
+
+
+def with_earlier(split: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """Return the splits of a run and of those before it."""
+    return [{key: one for key, one in split.items() if key != "earlier"}, *split.get("earlier", ())]
+
+
+def _names_of_features(samples: Any) -> list[str]:
+    """Return the names of the inputs of a table; none for other samples."""
+    schema = samples.schema if isinstance(samples, Labelled) else None
+    names = feature_names(schema.columns) if schema is not None and schema.kind == "features" else []
+    return names if names and samples._sources[2].shape[1:] == (len(names),) else []
+
+
+def _features(samples: Any) -> int:
+    return zlib.crc32(repr(_names_of_features(samples)).encode())
+
+
+def _places_of_numbers(samples: Any) -> dict[str, int]:
+    """Return where a table's columns of numbers are among its inputs, by name."""
+    places = {name: at for at, name in enumerate(_names_of_features(samples))}
+    return {one.name: places[one.name] for one in (samples.schema.columns if places else ()) if one.kind == "number"}
 
 
 def holds_out_others(samples: Any, split: Mapping[str, Any], have_changed: bool) -> bool:
@@ -142,15 +181,15 @@ def holds_out_others(samples: Any, split: Mapping[str, Any], have_changed: bool)
     return has_taken_from_training or held_out_checksum(samples, split["test_count"]) != split["held_out"]
 
 
-def _marks(samples: Any, part: slice, is_held_out: bool) -> Iterator[int]:
-    """Yield a checksum of each of some samples' inputs, without the padding of a text."""
+def _marks(samples: Any, part: slice, is_held_out: bool, columns: Any = slice(None)) -> Iterator[int]:
+    """Yield a checksum of some `columns` of each of some samples' inputs, without the padding of a text."""
     is_text = _is_text(samples)
-    for row in _inputs(samples, part, is_held_out):
+    for row in _inputs(samples, part, is_held_out)[:, columns]:
         end = np.flatnonzero(row != row[-1]).max(initial=-1) + 1 if is_text else len(row)
         yield zlib.crc32(row[:end].tobytes())
 
 
-def marks_of(samples: Any) -> dict[str, Any]:
+def marks_of(samples: Any, columns: Any = slice(None)) -> dict[str, Any]:
     """Return the checksums of some training samples, and the chance that two samples are equal.
 
     If many samples repeat, the held-out ones show how often that is by chance. There are no checksums if it is often.
@@ -158,20 +197,32 @@ def marks_of(samples: Any) -> dict[str, Any]:
     samples = with_middle_rows(samples)
     most = SEARCHED if isinstance(samples, Labelled) else MARKS
     parts = _blocks(samples, samples.count, most)
-    found = {at: mark for part in parts for at, mark in enumerate(_marks(samples, part, False), part.start)}
+    found = {at: mark for part in parts for at, mark in enumerate(_marks(samples, part, False, columns), part.start)}
     marks, counts = np.unique(list(found.values()), return_counts=True)
     unique = marks[counts == 1]  # sorted by their checksums, and so in no order of the file
     chance = 2 * int(np.count_nonzero(counts == 2)) / max(1, len(found)) ** 2
     if len(unique) > 0.8 * len(found):
         return {"marks": unique[:MARKS].tolist(), "chance": chance}
     parts = _blocks(samples, samples.test_count, most) if samples.test_count else []
-    held = [mark for part in parts for mark in _marks(samples, part, True)]
+    held = [mark for part in parts for mark in _marks(samples, part, True, columns)]
     shared = float(np.isin(held, marks).mean()) if held else 1.0
     return {"marks": marks[:MARKS].tolist() if shared < 0.2 else [], "chance": shared / max(1, len(marks))}
 
 
 def has_trained_on(world: World, samples: Any, split: Mapping[str, Any]) -> bool:
-    """Return whether a run with this `split` has trained on a good part of some held-out samples. Collective."""
+    """Return whether a run with this `split` has trained on a good part of some held-out samples. Collective.
+
+    Of a table with other inputs, all groups of columns that it still has must say so.
+    """
+    if not split.get("groups") or split["features"] == _features(samples):
+        return _has_marks(world, samples, split)
+    places = _places_of_numbers(samples)
+    groups = [one for one in split["groups"] if one["marks"] and places.keys() >= set(one["columns"])]
+    columns = ([places[name] for name in one["columns"]] for one in groups)
+    return bool(groups) and all(map(partial(_has_marks, world, samples), ({**split, **one} for one in groups), columns))
+
+
+def _has_marks(world: World, samples: Any, split: Mapping[str, Any], columns: Any = slice(None)) -> bool:
     if not (marks := split.get("marks")):
         return False
     samples, count = with_middle_rows(samples), samples.test_count
@@ -180,7 +231,7 @@ def has_trained_on(world: World, samples: Any, split: Mapping[str, Any]) -> bool
     def search() -> np.ndarray:
         found = np.zeros(len(marks), np.int64)
         for start in range(world.rank * step, count, world.size * step):
-            found |= np.isin(marks, list(_marks(samples, slice(start, min(start + step, count)), True)))
+            found |= np.isin(marks, list(_marks(samples, slice(start, min(start + step, count)), True, columns)))
         return found
 
     hits = world.allreduce(agreed(world, search), "max").sum()
@@ -194,9 +245,11 @@ def refuse_trained_on(world: World, samples: Any, split: Mapping[str, Any]) -> N
 
     `split` is that run's.
     """
-    if not (split.get("marks") and _is_split_by_us(samples)):
-        return
-    if from_rank_0(world, lambda: holds_out_others(samples, split, True)) and has_trained_on(world, samples, split):
+
+    def is_seen(one: Mapping[str, Any]) -> bool:
+        return from_rank_0(world, lambda: holds_out_others(samples, one, True)) and has_trained_on(world, samples, one)
+
+    if _is_split_by_us(samples) and any(is_seen(one) for one in with_earlier(split) if one.get("marks")):
         raise UsageError(
             f"{name_of(samples)}: the run that gives the first weights has trained on many samples that are now held "
             f"out, expected none; keep its data in their old order, with new samples at the end; to accept "

@@ -86,8 +86,9 @@ def start_of(
 
         start = with_grown_tables(world, start, samples, model, path, part)
     take_marks(model, start.weights)
-    if start.weights:
-        refuse_trained_on(world, start.samples, from_rank_0(world, lambda: _split_of_run(model, initial)))
+    split = from_rank_0(world, lambda: _split_of_run(model, initial)) if start.weights else {}
+    refuse_trained_on(world, start.samples, split)
+    start = start._replace(split=split)
     return start
 
 

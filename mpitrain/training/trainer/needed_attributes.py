@@ -2,7 +2,7 @@
 
 A file gets the first of these that gives the outputs of the whole attribute, whatever numbers stand in the rest:
 
-    declared    the arrays and numbers that the program has made, as far as they keep their shapes
+    declared    the arrays that the program has made, as far as they keep their shapes; and its numbers and words
     steady      all but the arrays whose shapes follow those of a batch
     the whole
 
@@ -24,8 +24,11 @@ from mpitrain.world import World
 
 DECLARED, STEADY, WHOLE, IN_DOUBT = range(4)
 
-SPOILT = (np.nan, -1e4, 1e4)
-"""What stands for the numbers that a file lacks. NaN spreads through arithmetic, and the others turn comparisons."""
+SPOILT = (-1e4, 1e4)
+"""What stands for the numbers that a file lacks. Each comparison with one of these turns out otherwise."""
+
+LONGEST_WORD = 32
+"""The most characters of a text that counts as a setting, such as the name of a phase."""
 
 
 class Forwards(Protocol):
@@ -131,12 +134,14 @@ def declared(tree: Any, made: Any) -> Any:
     """Return a tree with `OWN` in the place of all that the program has not `made`. Numbers may have changed."""
     if _shape(tree) is not None:
         return tree if _shape(tree) == _shape(made) else OWN
+    if tree is None or (isinstance(tree, str) and len(tree) <= LONGEST_WORD):
+        return tree
     was_large = isinstance(made, dict) and "checksum" in made  # a watch has left out its plain values
     if tree in (OWN, made) or (was_large and len(_parts(tree)) >= LARGE and not any(arrays_in(tree))):
         return tree
     if not (isinstance(tree, dict) and isinstance(made, dict) and tree["kind"] == made["kind"]):
         return OWN
-    if tree["kind"] in ("text", "enum", "set", "frozenset"):
+    if tree["kind"] in ("text", "set", "frozenset"):
         return OWN
     first = _parts(made)
     parts = {at: declared(one, first[at]) for at, one in _parts(tree).items() if at in first}
@@ -184,10 +189,9 @@ def _spoilt(tree: Any, kept: Any, number: float) -> Any:
 
 def _filled(array: np.ndarray, number: float) -> np.ndarray:
     """Return an array like another, which is full of a `number`, or of the nearest that its type has."""
-    whole = 0 if np.isnan(number) else number
     if array.dtype.kind in "iu":
-        return np.full_like(array, np.clip(whole, np.iinfo(array.dtype).min, np.iinfo(array.dtype).max))
-    return np.full_like(array, number if array.dtype.kind == "f" else whole)
+        return np.full_like(array, np.clip(number, np.iinfo(array.dtype).min, np.iinfo(array.dtype).max))
+    return np.full_like(array, number > 0 if array.dtype == bool else number)
 
 
 def _is_few(tree: Any) -> bool:

@@ -74,8 +74,14 @@ def known_by(world: World, samples: Any, mesh: Mesh | None, options: Options) ->
     slab = SlabSamples.of(samples, mesh) if mesh is not None and getattr(samples, "streamed", False) else None
     if samples.test_count:
         source = samples if slab is None else slab.samples
-        with _seeded(options, generators):
-            sums = _sums(source.test_batch(slice(0, min(8, samples.test_count))), name_of(samples))
+
+        def read() -> list[float]:
+            with _seeded(options, generators):
+                return _sums(source.test_batch(slice(0, min(8, samples.test_count))), name_of(samples))
+
+        sums = read()
+        is_steady = isinstance(samples, Labelled) or np.array_equal(sums, read(), equal_nan=True)
+        sums = sums if first_rank(world, not is_steady) is None else []  # as by generators without a seed
     if slab is not None and sums:
         total = slab.slabs.world.allreduce(np.array(sums)).tolist()
         sums = total if slab.cuts_targets else [total[0], *sums[1:]]
@@ -113,14 +119,20 @@ def fingerprint(samples: Any, shown: tuple[float, ...], options: Options, whole:
     if not isinstance(samples, Stream):
         generators = _generators_of(samples)
         spread = np.arange(0, samples.count, math.ceil(samples.count / 256))
-        for start in range(0, len(spread), 16):  # inputs may be large
+
+        def read(indices: np.ndarray) -> bytes:
             with _seeded(options, generators):
-                inputs, targets, *_ = samples.batch(spread[start : start + 16])
+                inputs, targets, *_ = samples.batch(indices)
             if (graph := as_graph(inputs, name_of(samples))) is None:
                 arrays = [_stated(packed_targets(targets, inputs, name_of(samples)))]
             else:
                 arrays = flattened(unpacked_targets(as_batch((graph, targets), name_of(samples)).targets))[0]
-            digest.update(b"".join(array.tobytes() for array in arrays))
+            return b"".join(array.tobytes() for array in arrays)
+
+        blocks = [spread[start : start + 16] for start in range(0, len(spread), 16)]  # inputs may be large
+        targets = list(map(read, blocks))
+        if isinstance(samples, Labelled) or not blocks or targets[0] == read(blocks[0]):
+            digest.update(b"".join(targets))
     return digest.hexdigest()[:8]
 
 

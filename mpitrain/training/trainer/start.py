@@ -8,6 +8,7 @@ import json
 import math
 import zlib
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -31,13 +32,14 @@ from mpitrain.world import World
 class Start(NamedTuple):
     """What a trainer starts from: some or all parameters and buffers by name, and its samples, normalised for them.
 
-    `notes` and `warnings` are for the user.
+    `notes` and `warnings` are for the user. The `split` is that of the run that has trained the weights (held_out.py).
     """
 
     weights: Mapping[str, Array]
     samples: Any
     notes: Sequence[str] = ()
     warnings: Sequence[str] = ()
+    split: Mapping[str, Any] = MappingProxyType({})
 
 
 class Share(NamedTuple):
