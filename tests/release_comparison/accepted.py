@@ -109,6 +109,13 @@ ACCEPTED = {
             "adpsgd scored some held-out samples twice, and others never. A break: gossip was short for dpsgd.",
         ),
     ),
+    ((0, 8, 0), (0, 9, 0)): (
+        Accepted(
+            "callbacks-calls_of_samples",
+            "(fresh|stored): calls",
+            "Some samples are read twice at a start, since random ones were taken for changed data.",
+        ),
+    ),
 }
 """By the old release, and by the first release that differs from it."""
 
@@ -116,7 +123,11 @@ ACCEPTED = {
 GONE = ()
 """What the last release's reference has, and today's lacks. The changelog has the upgrade step of each."""
 
-FAILING = ()
+FAILING = (
+    "subclasses-checking_forward_on_a_pipeline",
+    "subclasses-counting_forward_on_a_pipeline",
+    "subclasses-forward_that_names_its_class_on_a_pipeline",
+)
 """The programs that fail on the last release, and so compare nothing."""
 
 ONLY_EXIT_CODE = (

@@ -95,6 +95,7 @@ PREPARATIONS = {
     "README": "manual_files.write_small_files()",
     "inference": "manual_files.train_for_inference()",
     "simulation": "manual_files.simulate({simulation!r})",
+    "data": "manual_files.simulate({simulation!r})",
     "trainer": "from mpitrain import nn; from mpitrain.models import Task",
 }
 """What the code of a page takes for granted, by the last word of its name."""

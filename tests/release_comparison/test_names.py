@@ -14,10 +14,7 @@ from mpitrain import Communicator
 
 pytestmark = pytest.mark.release
 
-OF_OTHER_PROGRAMS = {
-    "--count", "--its-option", "--junitxml", "--largest", "--limit", "--open-mode", "--outfile", "--single-turn",
-    "--temp", "--turns",
-}  # fmt: skip
+OF_OTHER_PROGRAMS = set()
 """The options of benchmarks, pytest, sbatch and llama.cpp that the last release's manual showed."""
 
 

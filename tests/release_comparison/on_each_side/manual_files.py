@@ -34,10 +34,11 @@ def train_for_inference():
     if is_stored():
         return
     write_data(Path())
-    fields = np.random.default_rng(0).random((40, 8, 8, 1), np.float32)
+    fields = np.random.default_rng(0).random((40, 16, 16, 1), np.float32)
     np.savez("fields.npz", images=fields, targets=fields + 1)
     np.save("new.npy", fields)
     commands.command("--model", "unet", "--data", "fields.npz", "--steps", 2, "--folder", "runs/fields")
+    commands.command("checkpoint", "export", "runs/fields", "-o", "fields.onnx")
     llama = write_model(Path("tiny"), "llama")
     commands.command("--model", llama, "--data", "chats.jsonl", "--steps", 1, "--folder", "runs/chats")
 
