@@ -54,3 +54,10 @@ def test_the_suite_for_a_gpu_runs_over_the_mock(python):
     arguments = "-m", "pytest", ROOT / "tests/gpu", "--suite=gpu", "-k", chosen, "-pno:cacheprovider"
     code, out, errors = python(0, "-m", "mock_cuda", *arguments, MOCK_CUDA="gpus=1")
     assert code == 0 and " 4 passed" in out, out + errors
+
+
+def test_a_full_gpu_gets_one_line(python):
+    arguments = "-m", "mock_cuda", "-m", "mpitrain", "--device", "cuda", "--batch", 4000, "--steps", 1
+    code, _, errors = python(0, *arguments, MOCK_CUDA="computes=0", CUPY_GPU_MEMORY_LIMIT=str(8 << 20))
+    assert code == 2 and "Traceback" not in errors, errors
+    assert re.fullmatch(r"mpitrain: the GPU is out of memory \(.*\); use more --micro.*", errors.splitlines()[-1])
