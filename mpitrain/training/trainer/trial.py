@@ -212,6 +212,8 @@ class Trial:
         roots = [self._model, *learner.attributes.workers().values()]
         for _ in range(2):  # the repeat shows that nothing else lets the outputs vary
             with apart_from_programs(self._world, *roots) as state, np.errstate(all="ignore"):
+                if learner.mesh.sides["data"] == self._world.size:  # a virtual rank may have had its turn before this
+                    state.put_back()
                 on_self = ProgramState(*roots, with_generators=False, through_code=False)
                 for _ in range(2):
                     with learner.statistics_kept():
