@@ -59,7 +59,7 @@ def test_the_emulated_device_refuses_what_cupy_refuses(on_cupy):
         (0, "plain_passes_beside_graphs evaluation", COUNTING, "finished"),
         (0, "plain_passes_beside_graphs search", {}, ["step 6", "NaN first in the data"]),
         (0, "graphs_end_with_their_trainer", COUNTING, 64 << 20),  # cuBLAS's workspaces for two streams
-        (0, "graphs_survive_a_full_gpu", {}, ["graphs: the GPU has no room for 9,437,184 more bytes", [2]]),
+        (0, "graphs_survive_a_full_gpu", {}, ["graphs: cannot allocate 9,437,184 more bytes", [2]]),
         (0, "graphs_keep_their_plans", {}, [[True] * 3, 16]),
         pytest.param(0, "recording", COUNTING, [0], marks=gate),
         (0, "arithmetic", COUNTING, "Mock with cuBLAS 13.1.0"),  # the mock's runtime is 13.0

@@ -23,7 +23,7 @@ LLM_C = {20240520: 2, 20240801: 4}
 """The bytes of a token by llm.c's magic number: for GPT-2, and for Llama 3."""
 
 BY_CODE = {1: 1, 2: 1, 3: 2, 4: 4, 5: 8, 8: 2}
-"""The same by the code of an integer type, for Megatron and lit-gpt."""
+"""The bytes of a token by the code of its integer type, in the files of Megatron and lit-gpt."""
 
 BY_FORMAT = {
     **{
@@ -32,7 +32,7 @@ BY_FORMAT = {
     },
     **{f"no_header_numpy:{code}": nbytes for code, nbytes in enumerate((1, 2, 4, 8) * 2)},
 }
-"""The same by litdata's `data_format`."""
+"""The bytes of a token by the `data_format` in the index of litdata."""
 
 LOOKED_AT = 1 << 18  # bytes at the beginning of a file without a header
 

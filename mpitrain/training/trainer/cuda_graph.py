@@ -388,7 +388,7 @@ def _allocate(cuda: Any, nbytes: int) -> Any:
     except cuda.runtime.CUDARuntimeError as error:
         if not refusal_if_gpu_is_full(error):
             raise
-        raise GPUFull(f"graphs: the GPU has no room for {nbytes:,} more bytes") from None
+        raise GPUFull(f"graphs: cannot allocate {nbytes:,} more bytes") from None
 
 
 def _forget(device: Device, recorded: dict[Any, Recorded | None], pool: Any) -> None:
