@@ -2,7 +2,7 @@
 
 from mpitrain.training.loop.callbacks import Callback, EarlyStopping, KeepBest
 from mpitrain.training.loop.run import Run
+from mpitrain.training.scoring.evaluation import Evaluation
 from mpitrain.training.trainer.base import StepDone
-from mpitrain.training.trainer.evaluation import Evaluation
 
 __all__ = ["Callback", "EarlyStopping", "Evaluation", "KeepBest", "Run", "StepDone"]

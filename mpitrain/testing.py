@@ -23,8 +23,8 @@ from mpitrain.nn.gradient_check import check_gradients
 from mpitrain.nn.layer import Layer
 from mpitrain.optim import Optimiser
 from mpitrain.parallel.mesh import OWN_SAMPLES, Mesh, sides_of
+from mpitrain.training.checks.first_difference import StepRecord, explain_difference
 from mpitrain.training.trainer import Trainer
-from mpitrain.training.trainer.first_difference import StepRecord, explain_difference
 from mpitrain.world import World
 
 __all__ = ["assert_equals_serial", "check_count", "check_gradients"]
@@ -92,7 +92,7 @@ def assert_equals_serial(
                         f"{error}. Likely cause: rounding in {given['precision']}; raise the tolerance"
                     )
                 try:
-                    (first,), (again,), ranks = (on_ranks(StepRecord, one) for one in ({}, {}, sides))
+                    (first,), (again,), ranks = (on_ranks(_first_step, one) for one in ({}, {}, sides))
                 except Exception as failure:
                     raise error from failure
                 raise AssertionError(f"{error}. {explain_difference(first, again, ranks, sides, tolerance)}")
@@ -126,6 +126,10 @@ def check_count(
     from mpitrain.torch.loop.count_check import compare_with_halves
 
     compare_with_halves(model, loss, dataset, collate, samples, tolerance)
+
+
+def _first_step(trainer: Trainer) -> StepRecord:
+    return StepRecord(trainer._main, trainer.step, trainer.gradients)
 
 
 def _results(steps: int, trainer: Trainer) -> dict[str, np.ndarray]:

@@ -17,7 +17,7 @@ PAGE = (ROOT / "docs/explanation/architecture.md").read_text(encoding="utf-8")
 OPTIONAL = """
     analysis.scaling collectives.formats data.parsing data.readers data.text engines.communicator inference jax keras
     launch.survive models.decoding models.published.model nn.torch_export ops.emulated parallel.planning programs tools
-    torch training.pretrained training.survive
+    torch training.command.pretrained training.survive
 """.split()  # noqa: SIM905
 SHORT = ("--steps", "3", "--progress", "none")
 

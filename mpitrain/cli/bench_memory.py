@@ -140,8 +140,8 @@ def memory(
         raise UsageError(f"bench memory --device {config.device}: expected none: the summary of a run has the device's")
     from mpitrain.engines.agreement import agreed, from_rank_0
     from mpitrain.engines.init import init
+    from mpitrain.training.command.pretrained import with_model
     from mpitrain.training.command.reading import samples_for
-    from mpitrain.training.pretrained.config import with_model
 
     with init(config.engine, tuning=config.tuning) as world:
         config = with_model(world, config)

@@ -22,16 +22,16 @@ from mpitrain.inference.frozen_network import check_finite
 from mpitrain.inference.trained import saved_network, saved_run, weights_of
 from mpitrain.models import Pretrained
 from mpitrain.models.published.export import check_base, save_pretrained
-from mpitrain.nn.layer_attributes import for_a_file, refuse_lacking
 from mpitrain.nn.layers.lora import share_adapters
 from mpitrain.nn.notes import annotate
+from mpitrain.nn.state_in_weights import for_a_file, refuse_lacking
 from mpitrain.training.store.checkpoint import newest_in, read_schema, verify
 from mpitrain.training.store.damage import Damaged
 from mpitrain.training.store.export_metadata import RUN_FORMAT, describe_metadata, metadata_of
 from mpitrain.training.store.formats import FORMAT
 from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.training.store.torch_state import TorchWeights, is_of_torch, refuse_torch
-from mpitrain.training.trainer.initial import schema_of_run
+from mpitrain.training.weights.initial import schema_of_run
 
 Layout = Literal["torch", "mpitrain", "transformers", "peft", "onnx"]
 

@@ -62,8 +62,8 @@ def data(
     """
     from mpitrain.engines.agreement import agreed
     from mpitrain.engines.init import init
+    from mpitrain.training.command.pretrained import with_model
     from mpitrain.training.command.reading import samples_for
-    from mpitrain.training.pretrained.config import with_model
 
     config = Config(data=path, data_dir=data_dir, model=model, run_dir=run_dir, **vars(options))
     config = replace(config, non_iid=non_iid, seed=seed).completed()

@@ -61,9 +61,9 @@ def eval(
     from mpitrain.nn.predict import check_precision
     from mpitrain.parallel.mesh import shown as shown_mesh
     from mpitrain.training.command.build import build
+    from mpitrain.training.command.pretrained import with_model
     from mpitrain.training.command.reading import schema_of
     from mpitrain.training.command.unseen import unseen_samples
-    from mpitrain.training.pretrained.config import with_model
     from mpitrain.training.store.checkpoint import newest
     from mpitrain.training.trainer.devices import on_device
 

@@ -41,8 +41,8 @@ from mpitrain.parallel.planning.wording import MOST_RANKS, time_of
 from mpitrain.training.command.build import check_suited
 from mpitrain.training.command.config import Config, as_typed
 from mpitrain.training.command.flags import GROUPS, Whole, with_flags
+from mpitrain.training.command.pretrained import PublishedConfig
 from mpitrain.training.description.options import ARRANGED, AUTO, FIRST, OPTIONS, Options
-from mpitrain.training.pretrained.config import PublishedConfig
 from mpitrain.training.trainer.auto_mesh import Planning, choices, machine_of
 
 IMAGE_SIDE = 224

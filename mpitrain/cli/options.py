@@ -27,7 +27,7 @@ from mpitrain.nn.layer import Layer
 from mpitrain.parallel.partition import cut
 from mpitrain.parallel.pipeline_schedules import named
 from mpitrain.training.command.build import check_suited
-from mpitrain.training.command.config import Config, as_typed, is_fetched
+from mpitrain.training.command.config import Config, as_typed
 from mpitrain.training.command.config_file import options_of
 from mpitrain.training.command.resuming import without_obsolete
 from mpitrain.training.description.options import DataOptions, FileOptions, unused_options
@@ -136,11 +136,12 @@ def check_data(asked: Asked) -> None:
     continues = run is not None and bool(RunFolder(run).saved_steps)  # then its schema says how they are read
     if continues and config.is_published:
         return
+    has_tokenizer = False
     if config.is_published:
-        from mpitrain.training.pretrained.config import fetched
+        from mpitrain.training.command.pretrained import fetched
 
-        config = fetched(config)
-    has_tokenizer = is_fetched(config) and config.published.other_tokenizer is not None
+        config = with_model = fetched(config)
+        has_tokenizer = with_model.published.other_tokenizer is not None
     if config.tokenizer is not None and not continues and not has_tokenizer:
         from mpitrain.data.text.tokenizer import definition_of
 

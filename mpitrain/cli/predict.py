@@ -36,9 +36,9 @@ from mpitrain.parallel.mesh import Mesh
 from mpitrain.tools.sweeps.folder import SweepFolder
 from mpitrain.training.command.flags import DeviceName, FileFlags, MeshSides, PrecisionName
 from mpitrain.training.command.reading import samples_for, schema_of
+from mpitrain.training.scoring.prediction import Member, predict_all
 from mpitrain.training.trainer.assembly import warn_without_integers
 from mpitrain.training.trainer.devices import on_device
-from mpitrain.training.trainer.prediction import Member, predict_all
 from mpitrain.world import World
 
 DEFAULTS = FileFlags()

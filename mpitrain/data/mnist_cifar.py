@@ -9,7 +9,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.base.files import check_folder, read, size
-from mpitrain.data.loading.assemble import Found, Part, assemble
+from mpitrain.data.loading.assemble import assemble
+from mpitrain.data.loading.found import Found, Part
 from mpitrain.data.loading.request import Request
 from mpitrain.data.samples.labelled import Images, Labelled
 from mpitrain.data.samples.protocols import Joined, check_size, described, sides_of

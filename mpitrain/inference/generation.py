@@ -30,8 +30,8 @@ from mpitrain.nn.layer import Layer
 from mpitrain.ops.cast import is_half
 from mpitrain.parallel.frozen import CONSTANT_FROM
 from mpitrain.parallel.pieces import unconverted
-from mpitrain.training.trainer.capacity import memory_for_each_rank
-from mpitrain.training.trainer.turns import Results, in_order
+from mpitrain.training.checks.capacity import memory_for_each_rank
+from mpitrain.training.scoring.turns import Results, in_order
 from mpitrain.world import World
 
 TURN_SECONDS = 2.0

@@ -28,7 +28,7 @@ from mpitrain.nn.predict import (
 )
 from mpitrain.ops.tape.traced import flattened, mapped
 from mpitrain.parallel.mesh import Mesh
-from mpitrain.training.trainer.prediction import Member, RawInputs, predict_all, predict_on_all
+from mpitrain.training.scoring.prediction import Member, RawInputs, predict_all, predict_on_all
 from mpitrain.world import World
 
 

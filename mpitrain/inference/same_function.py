@@ -12,6 +12,8 @@ from mpitrain.errors import FAILURES, UsageError
 from mpitrain.nn.container import descendants
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.program_state import reachable, state_put_back
+from mpitrain.training.checks.readings import Reading, is_same, seeded_inputs
+from mpitrain.training.checks.trial import has_custom_code, worlds_among
 from mpitrain.training.description.changes import (
     component_changes,
     learners_of,
@@ -20,8 +22,6 @@ from mpitrain.training.description.changes import (
 )
 from mpitrain.training.description.network import describe_network
 from mpitrain.training.store.checkpoint import Checkpoint, run_notes
-from mpitrain.training.trainer.readings import Reading, is_same, seeded_inputs
-from mpitrain.training.trainer.trial import has_custom_code, worlds_among
 from mpitrain.training.upgrade.run_texts import is_network_of
 from mpitrain.world import World
 

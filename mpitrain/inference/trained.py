@@ -24,16 +24,16 @@ from mpitrain.inference.same_function import Comparison
 from mpitrain.models.forecast import unrolled
 from mpitrain.nn.container import descendants
 from mpitrain.nn.layer import Layer
-from mpitrain.nn.layer_attributes import attribute_names, take_attributes
 from mpitrain.nn.layout import ON_DEVICES, Layout, adapt_network, load_weights
 from mpitrain.nn.marks import take_marks
 from mpitrain.nn.notes import annotate
 from mpitrain.nn.predict import check_precision, predict
+from mpitrain.nn.state_in_weights import attribute_names, take_attributes
 from mpitrain.parallel.planning.job import Arrangement
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.config_file import configuration, options_of
+from mpitrain.training.command.pretrained import with_model_of
 from mpitrain.training.description.changes import StoredRun, learners_of
-from mpitrain.training.pretrained.config import with_model_of
 from mpitrain.training.store.checkpoint import (
     Checkpoint,
     Weights,
@@ -47,9 +47,9 @@ from mpitrain.training.store.checkpoint import (
 from mpitrain.training.store.run_folder import RunFolder, about_best
 from mpitrain.training.store.torch_state import refuse_torch
 from mpitrain.training.trainer.assembly import warn_without_integers
-from mpitrain.training.trainer.initial import schema_of_run
 from mpitrain.training.upgrade.tables import other_sizes
 from mpitrain.training.upgrade.weights import with_marks
+from mpitrain.training.weights.initial import schema_of_run
 from mpitrain.world import World
 
 HOST = find("cpu")

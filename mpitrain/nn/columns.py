@@ -1,4 +1,4 @@
-"""A long list, such as a history, by columns: no Python code runs for each of its rows. See attributes.py for trees.
+"""Store a long list, such as a history, by columns, with no Python for each row. state_encoding.py has the trees.
 
     [{"step": 1, "loss": np.float32(0.5)}, {"step": 2, "loss": np.float32(0.4)}, ...]
 
@@ -59,8 +59,13 @@ def column_of(name: str, rows: list[Any], writer: Writer, depth: int = 0) -> dic
     parts = rows if is_sequence else map(dict.values, spaces)
     named = zip(keys, zip(*parts, strict=True), strict=True)
     columns = [column_of(f"{name}.{key}", list(one), writer, depth + 1) for key, one in named]
-    like = {"kind": kind, "class": type(first).__qualname__, "module": type(first).__module__}
+    like = {"kind": kind} | stored_class(type(first))
     return {"like": like, "keys": keys, "columns": columns, "count": len(rows)}
+
+
+def stored_class(kind: type) -> dict[str, str]:
+    """Return the names by which a checkpoint knows a class. One of ours that has moved keeps its `_stored_module`."""
+    return {"class": kind.__qualname__, "module": vars(kind).get("_stored_module", kind.__module__)}
 
 
 def _forms(rows: list[Any], writer: Writer) -> list[Any]:

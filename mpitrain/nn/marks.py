@@ -2,7 +2,7 @@
 
     reads_padding      a recurrent layer up to 0.5.0: the state passes through all padding
     unreversed_mask    a recurrent layer of 0.6.0: a reversed input gets the batch's mask as it is
-    unknown_rule       of an old export or pickle: that of 0.6.0, with a warning; it is stored as `unreversed_mask`
+    unknown_rule       of an old export: that of 0.6.0, with a warning; it is stored as `unreversed_mask`
     counts_padding     up to 0.7.0: windows and statistics take in the padding, and the mask does not follow the layer
     behind_custom_code a recurrent layer of 0.7.0 whose module stands behind custom code: it reverses only a stated mask
 
@@ -14,7 +14,7 @@ on every layer below its path, unless the model has only layers whose results ar
 """
 
 from collections.abc import Collection, Iterator
-from typing import Any, ClassVar
+from typing import ClassVar
 
 import numpy as np
 
@@ -47,15 +47,6 @@ class Marked(Layer):
     def _needs_mask(self) -> bool:
         """Whether it must have the mask of its own input, and so refuses one that does not fit."""
         return not (self._hears_padding or self._marks)
-
-    def __getstate__(self) -> Any:
-        return {**(super().__getstate__() or {}), "_marks": self._marks}
-
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(state)
-        if "_marks" not in state:  # pickled by 0.7.0 or earlier
-            rules = {vars(self).pop("_old_rule", UNKNOWN_RULE), COUNTS_PADDING}
-            vars(self)["_marks"] = frozenset(rules.intersection(self._old_rules))
 
 
 def is_mark(name: str) -> bool:

@@ -30,12 +30,12 @@ class WeightNotes(NamedTuple):
         dtype: With those, the type in which the layer computes.
         is_replica: They are those of one replica among several that train models of their own.
         schema: If a trainer or `mpitrain.load` has bound them, the `Schema` of that run's data.
-        split: If `fit` has trained them or `mpitrain.load` has bound them, the run's; see trainer/held_out.py.
+        split: If `fit` has trained them or `mpitrain.load` has bound them, the run's; see batches/held_out.py.
         stored: The weights that it was given in files; see stored_weights.py.
         scaling: Of a whole network: the `Scaling` of its training data, for `predict`.
         precision: Of a whole network: that in which `predict` computes.
         input_shapes: Of a whole network: the shape and the type of each input of one sample of its trainer.
-        share: If a trainer has bound them, what it keeps of them on this rank; see trainer/start.py.
+        share: If a trainer has bound them, what it keeps of them on this rank; see weights/start.py.
     """
 
     frozen: frozenset[str] = frozenset()

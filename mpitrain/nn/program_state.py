@@ -34,8 +34,8 @@ import numpy as np
 from mpitrain.base.array import namespace
 from mpitrain.base.process.global_generators import global_states, set_global_states
 from mpitrain.base.process.ownership import Owner, is_ours, owner_of, package_of
-from mpitrain.nn.attributes import attributes_of, generator_state, seed_generator, set_generator_state
 from mpitrain.nn.layer import Layer
+from mpitrain.nn.state_encoding import attributes_of, generator_state, seed_generator, set_generator_state
 from mpitrain.ops.tape.traced import Traced
 
 MOST_OBJECTS, MOST_ITEMS = 20_000, 1_000

@@ -14,7 +14,7 @@ from mpitrain.nn.container import joined, owners_of
 from mpitrain.nn.declaration import declaration_of
 from mpitrain.nn.flatten_order import flatten_orders
 from mpitrain.nn.layer import Layer
-from mpitrain.nn.layer_attributes import attribute_arrays
+from mpitrain.nn.state_in_weights import attribute_arrays
 
 
 def in_torch(

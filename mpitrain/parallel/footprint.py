@@ -12,7 +12,6 @@ In a `Hybrid`, p is the ranks of one replica, and the outer strategy's vectors c
 
 import inspect
 from collections.abc import Callable
-from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -22,7 +21,8 @@ from mpitrain.nn.layout import Layout
 from mpitrain.optim import Optimiser
 from mpitrain.parallel.strategies.buckets import cut_buckets, rooms, staying
 from mpitrain.parallel.strategies.data_parallel import DataParallel
-from mpitrain.parallel.strategies.hybrid import Hybrid
+from mpitrain.parallel.strategies.hybrid import Hybrid, halves_of
+from mpitrain.parallel.strategies.maker import Maker
 from mpitrain.parallel.strategies.sharded import ShardedOptimiser
 from mpitrain.parallel.strategies.shared_weights import SharedInGroup, SharedWeights
 from mpitrain.parallel.strategies.strategy import Strategy, wide
@@ -42,18 +42,15 @@ class Footprint(NamedTuple):
         return self.parameters + self.gradients + self.state
 
 
-def footprint(
-    layout: Layout, ranks: int, strategy: Callable[..., Strategy], state: int, dtype: Any = np.float32
-) -> Footprint:
+def footprint(layout: Layout, ranks: int, strategy: Maker, state: int, dtype: Any = np.float32) -> Footprint:
     """Return what a rank holds of a `layout` that so many data parallel `ranks` have.
 
     The optimiser keeps `state` numbers for each parameter, and the network computes in `dtype`. For strategies that are
     not in the table above, this is a lower bound.
     """
-    kind, options = unwrapped(strategy)
-    state += strategy_numbers(options.get("outer", strategy) if kind is Hybrid else strategy)
-    if is_hybrid := kind is Hybrid:
-        kind, options = unwrapped(options["inner"])
+    inner, outer = halves_of(strategy)
+    kind, options, is_hybrid = inner.kind, inner.arguments, strategy.kind is Hybrid
+    state += strategy_numbers(outer)
     count, own, size, master = layout.count, layout.count // ranks, np.dtype(dtype).itemsize, wide(dtype).itemsize
     whole, half = count * size, size < master
     if _is(kind, SharedWeights):  # one rank of the node has the parameters of all
@@ -75,10 +72,9 @@ def footprint(
     return Footprint(values + masters, gradients + buffers + sums, state * own * master, values + gradients + buffers)
 
 
-def strategy_numbers(strategy: Callable[..., Strategy]) -> int:
+def strategy_numbers(strategy: Maker) -> int:
     """Return how many numbers a strategy keeps at least for each parameter, besides those of the optimiser."""
-    kind, options = unwrapped(strategy)
-    return getattr(kind, "_more_vectors", 0) + (options.get("compress") is not None)
+    return getattr(strategy.kind, "_more_vectors", 0) + (strategy.arguments.get("compress") is not None)
 
 
 def snapshots_on_a_node(several_nodes: bool) -> int:
@@ -97,22 +93,13 @@ def snapshot_bytes(layout: Layout, ranks: int, state: int, dtype: Any, several_n
 
 def state_numbers(optimiser: Callable[..., Optimiser]) -> int:
     """Return how many numbers an optimiser keeps for each parameter; 0 for a program's own, which is not tried out."""
-    kind, _ = unwrapped(optimiser)
+    kind = Maker.of(optimiser).kind
     if not is_ours(kind):
         return 0
     if "matrices" in inspect.signature(kind).parameters:  # Muon has one vector for these, and two for the rest
         return 1
     made = optimiser(np.zeros(1, np.float32))
     return sum(array.shape == (1,) for array in made.own.values()) + getattr(made, "_working_vectors", 0)
-
-
-def unwrapped(making: Callable[..., Any]) -> tuple[Any, dict[str, Any]]:
-    """Return the class or function inside a `functools.partial`, and the keywords that it gets."""
-    options: dict[str, Any] = {}
-    while isinstance(making, partial):
-        options = making.keywords | options
-        making = making.func
-    return making, options
 
 
 def _is(kind: Any, base: type[Strategy]) -> bool:

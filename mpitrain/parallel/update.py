@@ -27,7 +27,6 @@ from mpitrain.optim.groups import GroupedOptimiser, Segment
 from mpitrain.optim.lbfgs import Evaluate, Searched
 from mpitrain.optim.muon import GroupedMuon, Matrix
 from mpitrain.optim.optimiser import Needs, needs_of
-from mpitrain.parallel.attributes import CustomAttributes, holder_of_optimiser
 from mpitrain.parallel.copies import Copies
 from mpitrain.parallel.idle import IdleParameters
 from mpitrain.parallel.matrix_owners import MatrixOwners
@@ -35,6 +34,7 @@ from mpitrain.parallel.optimiser_checks import HALF, CustomSteps, SeededSteps, o
 from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.pieces import Shard
 from mpitrain.parallel.products import sum_products
+from mpitrain.parallel.undeclared_state import CustomAttributes, holder_of_optimiser
 from mpitrain.world import World
 
 

@@ -236,7 +236,7 @@ def test_workers_outlive_a_signal_to_all_processes(method, loader, number, code)
 LARGE = """
 import sys, time, torch, mpitrain.torch
 from mpitrain.base.process.resource_limits import Limit
-from mpitrain.training.trainer import capacity
+from mpitrain.training.checks import capacity
 
 capacity.limits = lambda: [Limit("host", "on this host", int(sys.argv[1]), True)]
 model = torch.nn.Sequential(torch.nn.Linear(1000, 1000).requires_grad_(False), torch.nn.Linear(1000, 1000))

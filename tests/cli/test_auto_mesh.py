@@ -6,7 +6,7 @@ import tomllib
 
 import pytest
 
-from mpitrain.training.trainer import capacity
+from mpitrain.training.checks import capacity
 
 MODEL = ("--model", "mlp", "--hidden", 256, 256, "--global-batch", 32)
 VIRTUAL = ("--virtual", 4, "--network", "ethernet")

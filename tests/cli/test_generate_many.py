@@ -156,6 +156,6 @@ def test_numbers_out_of_range(run, options):
 
 def test_ranks_that_cannot_each_hold_the_weights_are_refused(run, monkeypatch):
     monkeypatch.setattr("mpitrain.inference.generation.CONSTANT_FROM", 0)
-    monkeypatch.setattr("mpitrain.training.trainer.capacity.free_for_each_rank", lambda world: (100, "that are free"))
+    monkeypatch.setattr("mpitrain.training.checks.capacity.free_for_each_rank", lambda world: (100, "that are free"))
     with pytest.raises(UsageError, match="too little memory: each rank needs"):
         mpitrain.generate(run, ["hi"])

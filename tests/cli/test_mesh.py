@@ -17,6 +17,7 @@ from mpitrain.optim import Adam
 from mpitrain.parallel import SHARDED
 from mpitrain.parallel.footprint import footprint
 from mpitrain.parallel.strategies.buckets import BucketBuffers
+from mpitrain.parallel.strategies.maker import Maker
 from mpitrain.training.trainer import Trainer
 
 POINTS = np.random.default_rng(0).standard_normal((40, 64)).astype(np.float32)
@@ -43,7 +44,7 @@ def test_a_rank_holds_what_the_list_says(shard):
         return trainer.layout, (own + numbers(kept.values), sums + numbers(kept.gradients), state)
 
     for layout, found in virtual.run(main, 4).results:
-        np.testing.assert_allclose(found, np.divide(footprint(layout, 4, strategy, 2)[:3], 4), atol=8)
+        np.testing.assert_allclose(found, np.divide(footprint(layout, 4, Maker.of(strategy), 2)[:3], 4), atol=8)
 
 
 LLAMA_3_8B = {

@@ -168,7 +168,7 @@ def test_a_fault_of_the_writer_ends_all_ranks(command, monkeypatch):
 @thorough(one_in=2)
 @pytest.mark.parametrize("name", ["out.npy", "out.csv", "out.parquet", "out.nc"])
 def test_ten_times_the_samples_take_no_more_memory(command, name, monkeypatch):
-    monkeypatch.setattr("mpitrain.training.trainer.prediction.TURN_BYTES", 1 << 14)
+    monkeypatch.setattr("mpitrain.training.scoring.prediction.TURN_BYTES", 1 << 14)
     monkeypatch.setattr("mpitrain.inference.outputs.table_output.CELLS_IN_GROUP", 1 << 12)
     peaks = []
     for samples in (100, 10_000, 100_000):

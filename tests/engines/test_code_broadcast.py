@@ -68,7 +68,7 @@ def test_a_few_ranks_on_one_host_import_before_mpi_starts(job):
 @both_ways
 def test_a_rank_with_another_installation_runs_its_own_and_the_preflight_names_it(job, tmp_path, way):
     shutil.copytree(PACKAGE, tmp_path / "other/mpitrain")
-    with open(tmp_path / "other/mpitrain/training/batches.py", "a") as source:
+    with open(tmp_path / "other/mpitrain/training/batches/__init__.py", "a") as source:
         source.write("open('edited', 'w').close()\n")
     code, said = job(3, "rank == 2 and sys.path.insert(0, os.path.abspath('other'))\n" + way, *SHORT, "--preflight")
     assert code == 2 and re.search(r"the ranks differ in mpitrain: .* on ranks 0, 1, .* on rank 2;", said), said

@@ -127,7 +127,7 @@ def test_ranks_that_differ_are_named():
 
 def test_a_copy_of_mpitrain_that_differs_in_any_file_is_another(tmp_path):
     shutil.copytree(PACKAGE, tmp_path / "mpitrain", ignore=shutil.ignore_patterns("__pycache__"))
-    (tmp_path / "mpitrain" / "training" / "batches.py").write_text("# changed\n")
+    (tmp_path / "mpitrain" / "training" / "bar.py").write_text("# changed\n")
     program = "from mpitrain.launch.installation import installation; print(installation()['mpitrain'])"
     told = subprocess.run(
         [sys.executable, "-P", "-c", program], env=os.environ | {"PYTHONPATH": str(tmp_path)}, cwd=tmp_path,

@@ -8,7 +8,7 @@ from datetime import date
 import numpy as np
 import pytest
 
-from mpitrain.nn.attributes import Decoder, Encoder, public_tree
+from mpitrain.nn.state_encoding import Decoder, Encoder, public_tree
 from mpitrain.training.store.rank_states import pack, unpack
 
 Pair = namedtuple("Pair", "step loss")

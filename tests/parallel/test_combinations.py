@@ -17,8 +17,8 @@ from combinations import (
 from suites import FULL
 
 from mpitrain.parallel.copies import Copies
-from mpitrain.training.trainer import write_watch
 from mpitrain.training.trainer.bound_learner import BoundLearner
+from mpitrain.training.weights import write_watch
 
 pytestmark = pytest.mark.thorough
 

@@ -27,8 +27,8 @@ from mpitrain.parallel.strategies.sharded import ShardedOptimiser
 from mpitrain.testing import assert_equals_serial
 from mpitrain.training.command.build import build
 from mpitrain.training.command.config import Config
+from mpitrain.training.replica import Replica
 from mpitrain.training.trainer import Trainer
-from mpitrain.training.trainer.replica import Replica
 from mpitrain.training.trainer.state import load_state, state_of
 
 pytestmark = pytest.mark.thorough

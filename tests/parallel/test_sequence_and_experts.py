@@ -23,7 +23,7 @@ from mpitrain.parallel.mesh import meshes, shown, sides_of
 from mpitrain.parallel.sequence import blocks, pieces_of
 from mpitrain.testing import assert_equals_serial
 from mpitrain.training.command.config import Config
-from mpitrain.training.pretrained.config import PublishedConfig
+from mpitrain.training.command.pretrained import PublishedConfig
 from mpitrain.training.trainer.state import load_state, state_of
 
 NEW = [

@@ -1,7 +1,6 @@
 """Layers that 0.7.0 has trained on padded sequences, and that took in the padding, predict what they did there."""
 
 import json
-import pickle
 import runpy
 import shutil
 from pathlib import Path
@@ -86,12 +85,3 @@ def test_a_resumed_run_ends_as_it_did_and_its_files_keep_the_rules(ranks, option
     assert final_metrics(Path("run")) == pytest.approx(expected, abs=1e-4)
     for model in (mpitrain.load("run", PROGRAM.network()), with_weights(load_file("run/weights.safetensors"))):
         np.testing.assert_allclose(outputs(model), trained, atol=1e-5)
-
-
-def test_a_pickle_keeps_its_rule_and_one_of_an_earlier_release_counts_the_padding():
-    x, mask = PROGRAM.X, PROGRAM.MASK
-    nn.init_weights(layer := nn.Conv1d(3, 4, 3, padding=1))
-    np.testing.assert_array_equal(pickle.loads(pickle.dumps(layer)).predict(x, mask), layer.predict(x, mask))
-    old = nn.Conv1d.__new__(nn.Conv1d)
-    old.__setstate__({name: value for name, value in layer.__getstate__().items() if name != "_marks"})
-    np.testing.assert_array_equal(old.predict(x, mask), layer.predict(x))

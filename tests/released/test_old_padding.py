@@ -1,7 +1,6 @@
 """Recurrent layers that 0.5.0 and 0.6.0 have trained on padded sequences predict what they did there."""
 
 import json
-import pickle
 import runpy
 import shutil
 from pathlib import Path
@@ -77,7 +76,7 @@ def test_a_training_from_its_weights_keeps_the_rule(release, initial, weights):
         assert all(abs(array).max() == 0 for name, array in trainer.weights() if is_mark(name))
 
 
-def test_an_export_without_marks_or_a_pickle_computes_as_in_0_6_0_and_warns(release, here):
+def test_an_export_without_marks_computes_as_in_0_6_0_and_warns(release, here):
     here("checkpoint", "export", "run", "--layout", "mpitrain", "-o", "today")
     numbers = {name: array for name, array in load_file("today").items() if not is_mark(name)}
     with safe_open("today", "np") as file:
@@ -93,11 +92,6 @@ def test_an_export_without_marks_or_a_pickle_computes_as_in_0_6_0_and_warns(rele
     np.testing.assert_array_equal(outputs(with_weights(weights)), found)
     if release.name == "ba89107":
         assert_as_released(found, release)
-    nn.init_weights(layer := nn.GRU(3, 3))
-    state = {name: value for name, value in layer.__getstate__().items() if name != "_marks"}  # as 0.6.0 has pickled it
-    (old := nn.GRU.__new__(nn.GRU)).__setstate__(state)
-    with pytest.warns(UserWarning, match="export or pickle"):
-        outputs(pickle.loads(pickle.dumps(old)))
 
 
 def test_a_learner_that_follows_takes_the_rule(release):

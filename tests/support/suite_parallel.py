@@ -20,10 +20,10 @@ from mpitrain.parallel import SHARDED
 from mpitrain.parallel.mesh import Mesh, meshes
 from mpitrain.parallel.partition import ModelPartition, fits
 from mpitrain.parallel.strategies.data_parallel import DataParallel
+from mpitrain.parallel.strategies.maker import Maker
 from mpitrain.parallel.strategies.sharded import ShardedGradients, ShardedOptimiser, ShardedParameters
 from mpitrain.parallel.strategies.shared_weights import SharedWeights
 from mpitrain.parallel.update import Update
-from mpitrain.training.description.words import fitting
 from mpitrain.training.loop.summary import replicas_alike
 from mpitrain.training.trainer import Trainer
 
@@ -159,7 +159,7 @@ def test_they_give_the_bits_of_plain_data_parallelism(world):
     precision = "bf16" if world.size > 2 else "fp32"
     plain = trained(world, partial(DataParallel, **how), precision=precision)
     for strategy in [ShardedOptimiser, *([] if world.size > 2 else parted(world))]:
-        trainer = trained(world, fitting(strategy, **how), precision=precision)
+        trainer = trained(world, Maker.of(strategy).with_fitting(**how), precision=precision)
         assert np.array_equal(plain.values, trainer.values), strategy
         trainer.close()
     plain.close()

@@ -14,8 +14,8 @@ from mpitrain.data import Features, Images
 from mpitrain.models import CLASSES, NUMBERS, mlp
 from mpitrain.optim import AdamW
 from mpitrain.parallel import frozen
-from mpitrain.training.trainer import capacity
-from mpitrain.training.trainer.capacity import Limit
+from mpitrain.training.checks import capacity
+from mpitrain.training.checks.capacity import Limit
 
 MIB = 1 << 20
 POINTS = np.zeros((10, 255), np.float32)

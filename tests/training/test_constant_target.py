@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 from mpitrain.data.samples.batch import Batch
-from mpitrain.training.trainer.details import _of_numbers
-from mpitrain.training.trainer.tallies import Numbers, Origin
+from mpitrain.training.scoring.details import _of_numbers
+from mpitrain.training.scoring.tallies import Numbers, Origin
 
 
 def test_it_is_0_as_for_a_constant_and_tiny_units_keep_theirs():

@@ -12,7 +12,7 @@ from mpitrain.callbacks import Callback
 from mpitrain.data import Features, Stream
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.models import NUMBERS
-from mpitrain.nn.attributes import Attributes, Encoder
+from mpitrain.nn.state_encoding import Attributes, Encoder
 from mpitrain.training.store.checkpoint import newest_in
 
 POINTS = np.random.default_rng(0).standard_normal((40, 3)).astype(np.float32)

@@ -10,7 +10,7 @@ import mpitrain
 from mpitrain import Learner, StepTrainer, Trainer, UsageError, nn, parallel, virtual
 from mpitrain.data import Features, Graph, Stream
 from mpitrain.models import CLASSES, NUMBERS, Task
-from mpitrain.training.trainer import coupling_probes
+from mpitrain.training.checks import coupling_probes
 
 POINTS = np.random.default_rng(0).standard_normal((48, 4)).astype(np.float32)
 LABELS = (POINTS[:, 0] > 0).astype(np.int64)

@@ -22,7 +22,7 @@ from mpitrain.nn import Attention, Layer, Linear, ReLU, Sequential, softmax_cros
 from mpitrain.parallel.mesh import sides_of
 from mpitrain.testing import assert_equals_serial
 from mpitrain.training.loop.results import beside_guessing, check_details, listings
-from mpitrain.training.trainer import evaluation, tallies
+from mpitrain.training.scoring import evaluation, tallies
 
 MESHES = ["data=1", "data=2", "data=3", "data=5", "data=2,pipeline=2,tensor=2"]
 

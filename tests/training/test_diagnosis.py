@@ -361,7 +361,7 @@ def test_a_profiler_on_one_rank_leaves_all_with_the_same_error(monkeypatch):
 
     fields = Fields()
     fields.x[3] = np.nan
-    monkeypatch.setattr("mpitrain.training.trainer.diagnosis.is_profiled", lambda: VIRTUAL_RANK.get() == 1)
+    monkeypatch.setattr("mpitrain.training.checks.diagnosis.is_profiled", lambda: VIRTUAL_RANK.get() == 1)
     expected = "step 1: the loss is nan; its source cannot be searched under a profiler", True
     assert list(virtual.run(program, 2).results) == [expected] * 2
 

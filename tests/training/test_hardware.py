@@ -16,13 +16,13 @@ from mpitrain.data import Features
 from mpitrain.errors import UsageError, WrongBits
 from mpitrain.models import CLASSES
 from mpitrain.optim import SGD, AdamW
+from mpitrain.training.checks.hardware import Comparisons, Vote, dissent_among, hash_of
 from mpitrain.training.command.build import build
 from mpitrain.training.command.config import Config
+from mpitrain.training.command.pretrained import with_model
 from mpitrain.training.command.reading import samples_for
 from mpitrain.training.loop.signals import Signals
 from mpitrain.training.loop.summary import digest
-from mpitrain.training.pretrained.config import with_model
-from mpitrain.training.trainer.hardware import Comparisons, Vote, dissent_among, hash_of
 
 INPUTS = Path(__file__).parents[1] / "released" / "inputs"
 POINTS = np.random.default_rng(0).uniform(-1, 1, (100, 2)).astype(np.float32)

@@ -8,8 +8,8 @@ import pytest
 import mpitrain
 from mpitrain import UsageError, data, models, nn, virtual
 from mpitrain.callbacks import KeepBest
+from mpitrain.training.batches.same_data import fingerprint, known_by
 from mpitrain.training.description.options import Options
-from mpitrain.training.trainer.same_data import fingerprint, known_by
 
 GENERATOR = np.random.default_rng(0)
 POINTS, LABELS = GENERATOR.normal(size=(400, 4)).astype(np.float32), GENERATOR.integers(2, size=400)

@@ -18,11 +18,12 @@ from mpitrain.parallel import SHARDED, partition
 from mpitrain.parallel.footprint import footprint
 from mpitrain.parallel.strategies import strategy
 from mpitrain.parallel.strategies.buckets import BucketBuffers
+from mpitrain.parallel.strategies.maker import Maker
 from mpitrain.testing import assert_equals_serial
 from mpitrain.training.loop.summary import digest
+from mpitrain.training.scoring import evaluation
 from mpitrain.training.store import checkpoint, rank_files
 from mpitrain.training.store.checkpoint import Origin, Weights, Writer, newest_in
-from mpitrain.training.trainer import evaluation
 from mpitrain.training.trainer.state import load_state, state_of
 
 POINTS = np.random.default_rng(0).normal(size=(20, 600)).astype(np.float32)
@@ -143,7 +144,7 @@ def test_a_rank_holds_what_the_formula_says(ranks, shard, precision, dtype):
             ):
                 owners.setdefault(array.ctypes.data, array.nbytes)
         held = sum(owners.values()) + sum(array.nbytes for array in kept.update.state().values() if array.ndim)
-        return held, footprint(kept.layout, ranks, making, 2, dtype).total
+        return held, footprint(kept.layout, ranks, Maker.of(making), 2, dtype).total
 
     for held, formula in virtual.run(program, ranks).results:
         assert held == pytest.approx(formula, abs=100)

@@ -13,7 +13,7 @@ from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.models import CLASSES, NUMBERS, Metric
 from mpitrain.nn.layer import Call
-from mpitrain.training.trainer import tallies
+from mpitrain.training.scoring import tallies
 
 
 class Watching(nn.Layer):

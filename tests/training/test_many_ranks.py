@@ -31,12 +31,13 @@ from mpitrain.nn.layer import Cut
 from mpitrain.optim import AdamW
 from mpitrain.parallel import SHARDED, pieces
 from mpitrain.parallel.pieces import EvenShare, Piece
+from mpitrain.training.checks import capacity
+from mpitrain.training.replica.terms import sums_by_name
 from mpitrain.training.store import checkpoint
 from mpitrain.training.store.checkpoint import Origin, Weights, Writer, newest, newest_in
 from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.training.store.saved_state import Index, SavedState, kind_of
-from mpitrain.training.trainer import Trainer, capacity
-from mpitrain.training.trainer.terms import sums_by_name
+from mpitrain.training.trainer import Trainer
 
 POINTS = np.random.default_rng(0).normal(size=(136, 12)).astype(np.float32)
 LABELS = np.arange(136) % 3

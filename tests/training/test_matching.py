@@ -180,7 +180,7 @@ def test_a_run_that_began_with_its_own_scale_of_targets_keeps_it(tmp_path, monke
         return mpitrain.fit(training, tmp_path / folder, progress="none")
 
     with monkeypatch.context() as patch:  # as in 0.3.0
-        patch.setattr("mpitrain.training.trainer.matching.Matching._scale_targets", lambda *_: None)
+        patch.setattr("mpitrain.training.weights.matching.Matching._scale_targets", lambda *_: None)
         train("paused", 1)
         straight = train("straight", 3)
     resumed = train("paused", 3)

@@ -15,8 +15,8 @@ from mpitrain.collectives.mixing import push
 from mpitrain.data import Features
 from mpitrain.models import CLASSES, NUMBERS
 from mpitrain.parallel.strategies.gossip import SGP
-from mpitrain.training.trainer import own_scores
-from mpitrain.training.trainer.own_scores import consensus_distance
+from mpitrain.training.scoring import own_scores
+from mpitrain.training.scoring.own_scores import consensus_distance
 
 thorough = pytest.mark.thorough
 
@@ -93,7 +93,7 @@ def test_the_models_of_push_sum_are_divided_by_their_weights(average):
     def program(world):
         strategy, samples = partial(SGP, graph=uneven), noise(is_regression=True)
         with trained(world, network(1), NUMBERS, samples, strategy, lr=0.0, average=average) as trainer:
-            return float(trainer.strategy.weight[0]), trainer.evaluate(), consensus_distance(trainer)
+            return float(trainer.strategy.weight[0]), trainer.evaluate(), consensus_distance(trainer._main)
 
     weight, found, distance = virtual.run(program, 3).results[0]
     assert weight < 0.7 and distance < 1e-6
@@ -105,7 +105,7 @@ def test_the_models_of_push_sum_are_divided_by_their_weights(average):
 def test_the_distance_is_that_of_whole_models(mesh):
     def program(world):
         with trained(world, network(), CLASSES, noise(), mesh=mesh) as trainer:
-            return trainer.values, consensus_distance(trainer)
+            return trainer.values, consensus_distance(trainer._main)
 
     models, distances = map(np.array, zip(*virtual.run(program, 6).results, strict=True))
     mean = models.mean(axis=0)

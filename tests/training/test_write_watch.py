@@ -19,7 +19,7 @@ from mpitrain.ops import changes, emulated
 from mpitrain.ops.changes import checksum
 from mpitrain.optim import SGD
 from mpitrain.parallel import frozen
-from mpitrain.training.trainer import write_watch
+from mpitrain.training.weights import write_watch
 
 POINTS = np.random.default_rng(0).standard_normal((24, 5)).astype(np.float32)
 SAMPLES = Features("points", None, POINTS, POINTS[:, :2], POINTS, POINTS[:, :2])

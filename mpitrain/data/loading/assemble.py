@@ -8,7 +8,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
@@ -16,6 +16,7 @@ from mpitrain.data.loading.cache import SMALL
 from mpitrain.data.loading.chunked import Chunked, chunked_in
 from mpitrain.data.loading.copies import split_with_copies, tenth_of_each_class
 from mpitrain.data.loading.fitting import check_kind, fitted_classes, fitted_inputs
+from mpitrain.data.loading.found import Found, Part
 from mpitrain.data.loading.holdout import (
     BLOCKS,
     Chosen,
@@ -34,7 +35,7 @@ from mpitrain.data.samples.labelled import Features, Images, Labelled, Series, S
 from mpitrain.data.samples.normalise import LOOKED_AT, Infinite, Statistics, missing_together, spread
 from mpitrain.data.samples.preprocessing import LONGEST_TEXT, PROCESSOR, for_schema
 from mpitrain.data.samples.protocols import Converted, Joined, Picked, Rows, Stacked, bands
-from mpitrain.data.samples.report import Keys, ReadColumn
+from mpitrain.data.samples.report import ReadColumn
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.samples.shuffle import order_by_chunks
 from mpitrain.data.wording import counted, listed
@@ -49,36 +50,6 @@ CLASSES_OF: dict[str, type[Images | Series | Texts]] = {
 FOR_PUBLISHED: dict[str, type[Images | Series | Texts]] = {"images": Images, "series": Sounds, "texts": WholeTexts}
 FEWEST = 10  # samples, where some are to be held out
 MEASURED = 1 << 16  # samples, at most, from which the statistics of a path come
-
-
-class Part(NamedTuple):
-    """Inputs with their targets: numbers of classes (n,), or numbers to predict (n, values). None: there are none.
-
-    Targets for each pixel or step have those axes after the first. Fields may have `dates`, one for each sample.
-    """
-
-    inputs: Rows
-    targets: Rows | None
-    dates: np.ndarray | None = None
-
-
-class Found(NamedTuple):
-    """What a reader has found: one part, or a part to train on and a part held out.
-
-    `schema` has what the reader knows, with the names of the classes as this file numbers them. `identity` is all that
-    the arrays depend on besides the source, for the cache.
-    """
-
-    schema: Schema
-    parts: Sequence[Part]
-    identity: Any = None
-    recorded: bool = False  # neighbours look alike, so numbers to predict are held out in blocks
-    keys: Keys | None = None
-    channels: Sequence[str] = ()  # a name for each channel; one that has none is not normalised
-    resized: bool = False  # the images are already as a published model expects them
-    has_gaps: bool = False  # some numbers of the target fields may be missing
-    column: ReadColumn | None = None  # reads a column of the first part, if that is a table's
-    cells: Rows | None = None  # of a table: the inputs of the first part, in which copies of rows are sought
 
 
 def assemble(request: Request, found: Found) -> Labelled:

@@ -4,10 +4,10 @@ import math
 import re
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
 import numpy as np
 
+from mpitrain.data.loading.found import Found
 from mpitrain.data.loading.request import Request
 from mpitrain.data.samples.normalise import ROUNDING, Statistics, evenly_spaced, spread
 from mpitrain.data.samples.preprocessing import KINDS_TAKEN
@@ -16,9 +16,6 @@ from mpitrain.data.samples.schema import Schema
 from mpitrain.data.tasks import DATA_TASKS
 from mpitrain.data.wording import counted, folded, listed
 from mpitrain.errors import UsageError
-
-if TYPE_CHECKING:
-    from mpitrain.data.loading.assemble import Found
 
 FAR = 5
 """New inputs whose mean is so many of the run's deviations from the run's mean are named."""
@@ -58,7 +55,7 @@ def check_task(request: Request, found: Schema) -> None:
 IN_WORDS = {"table": "ratings", "texts": "texts with labels", "features": "rows of features"}
 
 
-def fitted_inputs(request: Request, found: "Found") -> list[Rows]:
+def fitted_inputs(request: Request, found: Found) -> list[Rows]:
     """Return the inputs of each part in the shape and range of the request's schema."""
     schema = request.schema
     assert schema is not None

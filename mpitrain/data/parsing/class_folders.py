@@ -16,7 +16,6 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.data.editions import Rules
-from mpitrain.data.loading.assemble import Part
 from mpitrain.data.loading.cache import Draft
 from mpitrain.data.loading.folders import (
     HELD,
@@ -27,6 +26,7 @@ from mpitrain.data.loading.folders import (
     shared_folders,
     walk,
 )
+from mpitrain.data.loading.found import Part
 from mpitrain.data.loading.request import Request
 from mpitrain.data.samples.protocols import Converted, Rows
 from mpitrain.data.samples.report import Keys

@@ -6,8 +6,8 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.data.loading.assemble import Part
 from mpitrain.data.loading.chunked import chunked_in
+from mpitrain.data.loading.found import Part
 from mpitrain.data.loading.holdout import Chosen, Subset
 from mpitrain.data.loading.request import Request
 from mpitrain.data.samples.protocols import Rows

@@ -33,10 +33,11 @@ import numpy as np
 
 from mpitrain.base.files import check_folder
 from mpitrain.base.files.tensor_files import open_safetensors
-from mpitrain.data.loading.assemble import Found, Part, assemble
+from mpitrain.data.loading.assemble import assemble
 from mpitrain.data.loading.cache import SMALL
 from mpitrain.data.loading.chunked import FEWEST_LANES, chunk_sides, chunked_in
 from mpitrain.data.loading.folders import HELD, MORE_PARTS, PARTS, is_only_a_part
+from mpitrain.data.loading.found import Found, Part
 from mpitrain.data.loading.request import Request
 from mpitrain.data.mnist_cifar import MOST_CLASSES
 from mpitrain.data.parsing.stores import Store

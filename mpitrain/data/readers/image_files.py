@@ -20,11 +20,12 @@ import numpy as np
 
 from mpitrain.base.files import unreadable
 from mpitrain.base.files.unpack_limit import MAX_MIB, allowed_bytes, check_room
-from mpitrain.data.loading.assemble import Found, assemble
+from mpitrain.data.loading.assemble import assemble
 from mpitrain.data.loading.cache import Draft
 from mpitrain.data.loading.extras import library
 from mpitrain.data.loading.fitting import check_kind
 from mpitrain.data.loading.folders import ending
+from mpitrain.data.loading.found import Found
 from mpitrain.data.loading.request import Request
 from mpitrain.data.loading.resize import note_size, resized
 from mpitrain.data.parsing.class_folders import ClassFolder

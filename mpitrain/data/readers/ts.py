@@ -20,8 +20,9 @@ import numpy as np
 
 from mpitrain.base.files import check_folder, decoded, unpacked
 from mpitrain.base.files.unpack_limit import PARSED_BYTE, Budget, check_room
-from mpitrain.data.loading.assemble import Found, Part, assemble
+from mpitrain.data.loading.assemble import assemble
 from mpitrain.data.loading.cache import Draft
+from mpitrain.data.loading.found import Found, Part
 from mpitrain.data.loading.request import Request
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.data.samples.schema import Schema

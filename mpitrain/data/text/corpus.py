@@ -15,10 +15,11 @@ from typing import Any
 import numpy as np
 
 from mpitrain.base.files import size
-from mpitrain.data.loading.assemble import Found, assemble
+from mpitrain.data.loading.assemble import assemble
 from mpitrain.data.loading.cache import Draft
 from mpitrain.data.loading.fitting import check_kind
 from mpitrain.data.loading.folders import ending, in_parts, note_others, shared_folders, texts_come_split, walk
+from mpitrain.data.loading.found import Found
 from mpitrain.data.loading.request import Request
 from mpitrain.data.parsing.class_folders import ClassFolder
 from mpitrain.data.parsing.text_files import (

@@ -17,7 +17,7 @@ Of these, job_files.py, recovery.py and snapshots.py know runs, and so are in tr
 - Each port is a `Listener` (`launch/listener.py`), so all have one handshake.
 - `run` never sees a tensor, and ranks never recover. After a failure all start again, and resume as always.
 - Keepers serve ranges by TCP, not by MPI. So the loader stays lazy, and hosts without ranks still give their files.
-- No state is kept before the hardware has been compared (`trainer/hardware.py`). So none needs to be withdrawn.
+- No state is kept before the hardware has been compared (`checks/hardware.py`). So none needs to be withdrawn.
 - Whatever writes into a run's folder or deletes there calls `check_attempt` first (`store/folder_lock.py`);
   `write_whole` does.
 - A rank that ends the job over an error of the program says `failed` first (`launch/lifeline.py`). Any other death is

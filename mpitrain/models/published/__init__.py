@@ -6,7 +6,7 @@ name or folder --hub.py--> source.py --a family--> network, and its table of nam
 On the way in, adapter.py reads an adapter of PEFT, and vocabulary.py adds rows for a larger tokenizer. lora.py gives a
 network adapters to train.
 
-hub.py       a name becomes a folder; rank 0 does this (training/pretrained/config.py)
+hub.py       a name becomes a folder; rank 0 does this (training/command/pretrained.py)
 decoders.py  a family reads config.json into the one decoder (decoder.py) or encoder (encoder.py)
 tasks.py     the model's record of each task: head, loss, export; data/tasks.py has that of its data
 names.py     an entry of the table makes a lazy array of the mapped tensors; the export reads it backwards

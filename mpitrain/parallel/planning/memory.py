@@ -9,8 +9,8 @@ The peak lies in a backward. So each layer is tried: with what the layers before
 """
 
 import math
-from collections.abc import Callable, Sequence
-from functools import cache, lru_cache, partial
+from collections.abc import Sequence
+from functools import cache, lru_cache
 from typing import NamedTuple
 
 from mpitrain.nn.logits import chunk_bytes, final_layers, has_large_head
@@ -23,7 +23,8 @@ from mpitrain.parallel.planning.job import Arrangement, Sides
 from mpitrain.parallel.planning.machine import Machine
 from mpitrain.parallel.planning.stages import Cuts, Row
 from mpitrain.parallel.strategies.hybrid import Hybrid
-from mpitrain.parallel.strategies.strategy import Strategy, wide
+from mpitrain.parallel.strategies.maker import Maker
+from mpitrain.parallel.strategies.strategy import wide
 
 GAPS = 1.05
 """The memory that the pool takes, for each byte that it lends: free ranges are left between the arrays."""
@@ -108,10 +109,9 @@ class Gauge:
         """Return the bytes of each stage's parameters, gradients, optimiser's state and snapshots."""
         job, keeps_gradients = self.cuts.job, SHARDED[shard].keeps_gradients
         size, master = job.dtype.itemsize, wide(job.dtype).itemsize
-        strategy: Callable[..., Strategy] = SHARDED[shard]
-        strategy = partial(strategy, bucket_bytes=job.bucket_bytes, algorithm=job.algorithm_on(sides))
+        strategy = Maker(SHARDED[shard], {"bucket_bytes": job.bucket_bytes, "algorithm": job.algorithm_on(sides)})
         if sides.shard > 1:
-            strategy = partial(Hybrid, inner=strategy, outer=SHARDED[None])
+            strategy = Maker(Hybrid, {"inner": strategy, "outer": Maker(SHARDED[None])})
         ranks = sides.size(sides.sharding)
         saving = sides.size(REPLICAS) if job.one_model else sides.shard
         # Vectors of sums: one on each level of a reproducible run's tree, or one in float32 beside a half type.

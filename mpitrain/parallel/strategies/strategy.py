@@ -22,15 +22,16 @@ import numpy as np
 from mpitrain.base.array import Array
 from mpitrain.base.process.ownership import is_ours
 from mpitrain.base.scalars import NativeArguments
+from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.nn.boxes import BLOCK
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout
 from mpitrain.ops.cast import cast
 from mpitrain.optim.optimiser import load_arrays
-from mpitrain.parallel.attributes import CustomAttributes, Holder
 from mpitrain.parallel.error_feedback import ErrorFeedback
 from mpitrain.parallel.pieces import Shard
 from mpitrain.parallel.traffic import CountedWorld, Traffic
+from mpitrain.parallel.undeclared_state import CustomAttributes, Holder
 from mpitrain.parallel.update import Update
 from mpitrain.world import Plan, World
 
@@ -362,3 +363,14 @@ def _set_and_note(strategy: Strategy, name: str, value: Any) -> None:
 def wide(dtype: Any) -> np.dtype:
     """The type of the masters beside a network of that type."""
     return max(np.dtype(dtype), np.dtype(np.float32))
+
+
+def drifting_algorithm(strategy: Strategy) -> str:
+    """Return the name of an allreduce that rounds differently on each rank, where replicas should stay identical."""
+    strategy = strategy._between_replicas
+    used = [getattr(plan, "found", None) for plan in strategy.plans if strategy.alike and strategy.world.size > 1]
+    if not (sums := [one for one in used if isinstance(one, Algorithm) and one.collective == "allreduce"]):
+        return ""
+    from mpitrain.analysis.prove import bits_differ
+
+    return next((one.name for one in sums if bits_differ(one, strategy.world.size)), "")

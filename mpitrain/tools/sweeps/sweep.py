@@ -16,14 +16,14 @@ from mpitrain.tools.sweeps.folder import SweepFolder, SweepRecord
 from mpitrain.tools.sweeps.search import Axis, combinations, named
 from mpitrain.tools.sweeps.sources import data_of
 from mpitrain.tools.sweeps.trials import Groups, Result, Trial, TrialSignals
+from mpitrain.training.batches.same_data import data_differ, known_by
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.config_file import configuration, options_of
+from mpitrain.training.command.pretrained import with_model
 from mpitrain.training.command.reading import samples_for
-from mpitrain.training.pretrained.config import with_model
 from mpitrain.training.store.checkpoint import newest, read_schema
 from mpitrain.training.store.folder_lock import unwatch_lock, watch_lock
 from mpitrain.training.store.run_folder import RunFolder
-from mpitrain.training.trainer.same_data import data_differ, known_by
 from mpitrain.world import World
 
 OF_THE_JOB = (

@@ -27,10 +27,10 @@ from mpitrain.errors import Diverged, UsageError
 from mpitrain.launch.machine_faults import report_machine_fault
 from mpitrain.tools.sweeps.sources import Sources, SourceState
 from mpitrain.training.command.config import Config
+from mpitrain.training.command.pretrained import with_model
 from mpitrain.training.command.reading import samples_for
 from mpitrain.training.command.train import check_start, run_training
 from mpitrain.training.loop.signals import Signals, is_requeued
-from mpitrain.training.pretrained.config import with_model
 from mpitrain.training.store.run_folder import cannot_write
 from mpitrain.world import World
 

@@ -14,7 +14,9 @@ from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import full_name
 from mpitrain.engines.agreement import agreed, different_texts, first_rank, from_rank_0
 from mpitrain.errors import UsageError
-from mpitrain.parallel import Strategy, strategy_named
+from mpitrain.parallel import strategy_named
+from mpitrain.parallel.strategies.maker import Maker
+from mpitrain.parallel.strategies.strategy import drifting_algorithm
 from mpitrain.torch.loop.arithmetic import Arithmetic
 from mpitrain.torch.loop.batches import DatasetBatches, PartReader
 from mpitrain.torch.loop.exchange import Allreduce
@@ -28,10 +30,9 @@ from mpitrain.training.description import rules
 from mpitrain.training.description.misplaced import EXCHANGING, check_placed, put_in_place
 from mpitrain.training.description.options import Options
 from mpitrain.training.description.run import Description, Exchange
-from mpitrain.training.description.words import check_algorithm, fitting
-from mpitrain.training.trainer.assembly import drifting_algorithm
+from mpitrain.training.description.words import check_algorithm
 from mpitrain.training.trainer.ingredients import ranks_of
-from mpitrain.training.trainer.survivors import shield
+from mpitrain.training.weights.survivors import shield
 from mpitrain.world import World
 
 FEW_FOR_STATISTICS = 4
@@ -66,7 +67,7 @@ def assemble(
     options = replace(options, **dict[str, Any](moved))
     run.warn(*notes)
     making = agreed(world, lambda: _checked_strategy(world, run.objects, options, numbers))
-    making = fitting(making, graph=graph)
+    making = making.with_fitting(graph=graph)
     global_batch = int(options.global_batch or 0)
     if seed is None:
         seed = stored.get("seed", from_rank_0(world, torch.initial_seed))
@@ -112,7 +113,7 @@ def _check_arithmetic(run: TorchRun, threads: int | None) -> None:
 
 def _checked_strategy(
     world: World, objects: Objects, options: Options, numbers: Mapping[str, tuple[Any, int]]
-) -> Callable[..., Strategy]:
+) -> Maker:
     """Return what makes the strategy. Raise `UsageError` for wrong arguments; `numbers` come with their least value."""
     counts = {name: (getattr(options, name), 1) for name in ("global_batch", "epochs", "microbatches")}
     for name, (value, least) in {**counts, **numbers, "reproducible_parts": (options.parts or 1, 1)}.items():
@@ -122,11 +123,11 @@ def _checked_strategy(
             raise UsageError(f"state.steps: {name}={value!r:.40}: expected a name or a file, as --{name} takes it")
         check_placed({name: value}, "torch")
     is_plain = (options.strategy, options.compress) == ("sync", None)
-    named: Any = partial(Allreduce) if is_plain else strategy_named(options.strategy, options.compress)
-    making = fitting(named, algorithm=options.algorithm)
+    named = Maker(Allreduce) if is_plain else strategy_named(options.strategy, options.compress)
+    making = named.with_fitting(algorithm=options.algorithm)
     run = Description(options=options, torch_loop=True, exchange=Exchange.of(making), ranks=ranks_of(world))
     rules.check_ranges(options)
-    check_algorithm(options.algorithm, named.func.collectives, run.ranks)
+    check_algorithm(options.algorithm, named.kind.collectives, run.ranks)
     rules.check(run)
     _check_objects(objects, options)
     return making

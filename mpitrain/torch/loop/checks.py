@@ -11,9 +11,9 @@ from mpitrain.torch.loop.arithmetic import Arithmetic
 from mpitrain.torch.loop.objects import Objects
 from mpitrain.torch.loop.sections import differing
 from mpitrain.torch.loop.values import Section, local_part
+from mpitrain.training.checks.hardware import vote_on
 from mpitrain.training.loop.checks import CHECK_MEMORY, end_over
 from mpitrain.training.loop.life import RunLife
-from mpitrain.training.trainer.hardware import vote_on
 
 
 class StateChecks:

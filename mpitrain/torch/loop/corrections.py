@@ -8,7 +8,7 @@ They need more than the optimiser's change: its kind and its rate, and some chan
 Nobody can know whether a program will clip, so `gossip` tracks the gradients with any optimiser.
 """
 
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any, cast
@@ -17,9 +17,9 @@ import numpy as np
 import torch
 
 from mpitrain.optim import SGD
-from mpitrain.parallel import Strategy
 from mpitrain.parallel.strategies.corrected_gossip import CorrectedGossip
 from mpitrain.parallel.strategies.corrections import CorrectingGossip
+from mpitrain.parallel.strategies.maker import Maker
 from mpitrain.torch.loop.batch_norm import GossipedNorms, norms_among
 from mpitrain.torch.loop.exchange import FlatVectors, StrategyExchange, Tensors, UsersUpdate
 from mpitrain.torch.loop.objects import Objects, parameters_of
@@ -27,10 +27,9 @@ from mpitrain.torch.loop.values import as_real
 from mpitrain.world import World
 
 
-def corrects_steps(making: Callable[..., Strategy]) -> bool:
+def corrects_steps(making: Maker) -> bool:
     """Return whether `making` makes a strategy that needs a `CorrectedExchange`."""
-    kind = getattr(making, "func", making)
-    return isinstance(kind, type) and issubclass(kind, CorrectingGossip)
+    return isinstance(making.kind, type) and issubclass(making.kind, CorrectingGossip)
 
 
 class UsersStep(UsersUpdate):
@@ -61,9 +60,7 @@ class UsersStep(UsersUpdate):
 class CorrectedExchange(StrategyExchange):
     """The exchange of a `CorrectingGossip` beside a loop's `objects`, with so many `microbatches`. Collective."""
 
-    def __init__(
-        self, world: World, making: Callable[..., Strategy], vectors: FlatVectors, objects: Objects, microbatches: int
-    ):
+    def __init__(self, world: World, making: Maker, vectors: FlatVectors, objects: Objects, microbatches: int):
         super().__init__(world, making, vectors, partial(UsersStep, objects.optimisers.values()))
         self._gossip, self._users = cast(CorrectingGossip, self.strategy), cast(UsersStep, self.strategy.update)
         self._gossip.offsets_gradients = False

@@ -23,7 +23,7 @@ from mpitrain.parallel.strategies.strategy import Exchanged
 from mpitrain.parallel.traffic import Traffic, count_bytes
 from mpitrain.parallel.tree_gradients import NOTHING
 from mpitrain.torch.loop.values import as_real
-from mpitrain.training.trainer.hardware import hash_of
+from mpitrain.training.checks.hardware import hash_of
 from mpitrain.world import World
 
 Tensors = dict[str, torch.Tensor]

@@ -13,7 +13,7 @@ import torch
 
 from mpitrain.torch.loop.contents import contents
 from mpitrain.torch.loop.values import array_of, crc_of
-from mpitrain.training.trainer.hardware import hash_of
+from mpitrain.training.checks.hardware import hash_of
 
 FIELDS, LONGEST = 8, 1 << 14
 """Further fields of a sample count as part of the last one. Of a larger array only so many numbers count."""

@@ -16,7 +16,7 @@ import torch
 from mpitrain.parallel import Strategy
 from mpitrain.torch.loop.exchange import Allreduce, FlatVectors, StrategyExchange, Tensors, pack
 from mpitrain.torch.loop.values import array_of
-from mpitrain.training.trainer.hardware import hash_of
+from mpitrain.training.checks.hardware import hash_of
 from mpitrain.world import World
 
 BUCKET_BYTES = 1 << 20

@@ -14,7 +14,6 @@ import weakref
 from collections.abc import Callable, Collection, Generator, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field
-from functools import partial
 from itertools import compress
 from typing import Any
 
@@ -25,8 +24,8 @@ from torch.utils.weak import WeakTensorKeyDictionary
 from mpitrain.engines.agreement import first_rank, first_text
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
-from mpitrain.parallel import Strategy
 from mpitrain.parallel.mesh import Mesh
+from mpitrain.parallel.strategies.maker import Maker
 from mpitrain.parallel.strategies.strategy import Exchanged
 from mpitrain.torch.loop import randomness
 from mpitrain.torch.loop.batches import DatasetBatches
@@ -43,7 +42,7 @@ from mpitrain.torch.loop.values import Section, as_real, is_dense
 from mpitrain.torch.loop.wrappers import hidden_wrappers, sums_gradients
 from mpitrain.training.description.options import Options
 from mpitrain.training.trainer.reproducible import algorithm_for
-from mpitrain.training.trainer.state import maker_of
+from mpitrain.training.weights.saving import maker_of
 from mpitrain.world import World
 
 LOSS_SUM, COUNT, SAMPLES, STALE, OUTSIDE, MOMENTS = range(6)
@@ -92,7 +91,7 @@ class TorchPasses:
         world: World,
         objects: Objects,
         options: Options,
-        making: Callable[..., Strategy],
+        making: Maker,
         deal: Callable[..., DatasetBatches],
         exchanged: Collection[str] = (),
     ):
@@ -112,7 +111,7 @@ class TorchPasses:
         self._tree = None
         if options.reproducible:
             name = algorithm_for(making, Mesh(world), self._vectors(names).layout)["algorithm"]
-            making = partial(making, algorithm=name)
+            making = making.with_arguments(algorithm=name)
             self._tree_of_rows = GradientTree(world, name, parts, torch.float64)
             self._tree = GradientTree(world, name, parts, torch.float64 if is_wide else torch.float32)
         self.batches = deal(parts, range(world.rank, parts, world.size) if self._tree is None else self._tree.own)
@@ -140,7 +139,7 @@ class TorchPasses:
                     agreed=True,
                 )
 
-    def _use(self, making: Callable[..., Strategy], is_plain: bool, names: Collection[str]) -> None:
+    def _use(self, making: Maker, is_plain: bool, names: Collection[str]) -> None:
         """Exchange the parameters with these `names` by a new strategy, from their present values. Collective."""
         self._making, self._is_plain = making, is_plain
         self.exchange = self._exchange_of(names)
@@ -149,7 +148,7 @@ class TorchPasses:
         self._is_cut = (self._parts if self._is_alike else self._microbatches) > 1
         self._changes = ForwardChanges(self._objects, self._is_cut)
 
-    def _switch(self, making: Callable[..., Strategy], is_plain: bool) -> None:
+    def _switch(self, making: Maker, is_plain: bool) -> None:
         """Replace the strategy between two steps. The bytes so far stay counted. Collective."""
         old = self.exchange
         old.close()
@@ -161,7 +160,7 @@ class TorchPasses:
         """Sum the gradients of all ranks until so many `steps` are done; the strategy begins then. Collective."""
         if not self._is_plain:
             self._sync_steps = steps
-            self._switch(partial(Allreduce, algorithm=self._options.algorithm), True)
+            self._switch(Maker(Allreduce, {"algorithm": self._options.algorithm}), True)
 
     def _learning(self) -> set[str]:
         trained = (self._objects.modules.get(name) for name in self._objects.trained())

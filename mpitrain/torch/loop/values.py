@@ -22,7 +22,7 @@ from mpitrain.errors import UsageError
 from mpitrain.nn.layer import Cut
 from mpitrain.parallel.pieces import EvenShare, LazyArray, Piece
 from mpitrain.torch.tensors import flat, numbers_of
-from mpitrain.training.trainer.hardware import hash_of
+from mpitrain.training.checks.hardware import hash_of
 
 MAPPINGS: dict[str, Any] = {kind.__name__: kind for kind in (dict, OrderedDict, Counter)}
 COLLECTIONS: dict[str, Any] = {kind.__name__: kind for kind in (tuple, set, frozenset, torch.Size)}

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeGuard
 
 from mpitrain.base.array import Array
 from mpitrain.base.messages.spelling import as_flags
@@ -18,12 +18,15 @@ from mpitrain.models.published import is_pretrained
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layers.lora import share_adapters
 from mpitrain.optim import SCALINGS
-from mpitrain.training.command.config import Config, is_fetched
+from mpitrain.training.command.config import Config
 from mpitrain.training.description import rules
 from mpitrain.training.description.options import AUTO, OPTIONS
 from mpitrain.training.description.run import TaskTraits
 from mpitrain.training.trainer import Trainer
 from mpitrain.world import World
+
+if TYPE_CHECKING:
+    from mpitrain.training.command.pretrained import PublishedConfig
 
 
 @as_flags()
@@ -111,3 +114,8 @@ def _check_kind(config: Config, samples: DescribedSamples) -> None:
             f"--data {samples.name}: classes to predict, expected numbers for model {config.model}; "
             f"`mpitrain models` lists what each model takes"
         )
+
+
+def is_fetched(config: Config) -> TypeGuard["PublishedConfig"]:
+    """Return whether the options of a run have the pretrained model that they name."""
+    return config.has_fetched_model

@@ -3,11 +3,10 @@
 import math
 import os
 import re
-from collections.abc import Callable
 from dataclasses import dataclass, fields, replace
 from difflib import get_close_matches
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, TypeGuard
+from typing import Any, ClassVar
 
 from mpitrain.base.messages.spelling import as_flag, as_flags
 from mpitrain.collectives.catalogue import own_file
@@ -26,9 +25,8 @@ from mpitrain.models.forecast import FromPersistence
 from mpitrain.models.recipe import FINE_TUNING
 from mpitrain.nn.layer import Layer
 from mpitrain.optim import OPTIMISERS
-from mpitrain.parallel import Strategy
-from mpitrain.parallel.footprint import unwrapped
 from mpitrain.parallel.strategies.catalogue import strategy_named, without_graph_file
+from mpitrain.parallel.strategies.maker import Maker
 from mpitrain.training.command.flags import with_flags
 from mpitrain.training.description import rules
 from mpitrain.training.description.misplaced import check_placed, put_in_place
@@ -36,14 +34,6 @@ from mpitrain.training.description.options import AUTO, RECIPE_OPTIONS, Options,
 from mpitrain.training.description.run import Description, Exchange, Ranks
 from mpitrain.training.description.words import check_algorithm, collectives_of, graph_named, placed
 from mpitrain.training.store.checkpoint import needs_published
-
-if TYPE_CHECKING:
-    from mpitrain.training.pretrained.config import PublishedConfig
-
-
-def is_fetched(config: "Config") -> TypeGuard["PublishedConfig"]:
-    """Return whether the options of a run have the pretrained model that they name."""
-    return config.has_fetched_model
 
 
 def as_typed(config: "Config", name: str) -> str:
@@ -125,7 +115,7 @@ class Config(Options):
         recipe = self.entry.recipe
         given = {name: getattr(self, name) for name in RECIPE_OPTIONS if getattr(self, name) is not None}
         if self.optimiser is None and self.strategy != "sync":
-            given = dict(self.strategy_kind.recipe) | given
+            given = dict(self.making.kind.recipe) | given
         if self.optimiser in OPTIMISERS:
             given = dict(OPTIMISERS[self.optimiser]._recipe) | given
         if "batch" in given and "global_batch" not in given:
@@ -243,15 +233,9 @@ class Config(Options):
 
     @property
     @as_flags()
-    def making(self) -> Callable[..., Strategy]:
+    def making(self) -> Maker:
         """What makes the strategy; on a mesh with `shard`, the one between replicas."""
         return placed(strategy_named(self.strategy, self.compress), self)
-
-    @property
-    def strategy_kind(self) -> type[Strategy]:
-        kind = unwrapped(self.making)[0]
-        assert isinstance(kind, type)
-        return kind
 
     def load(
         self,

@@ -18,8 +18,8 @@ from mpitrain.errors import UsageError
 from mpitrain.launch.record import JobRecord, shown_path
 from mpitrain.models.published import is_pretrained
 from mpitrain.optim import SCALINGS
-from mpitrain.training.command.build import build
-from mpitrain.training.command.config import Config, is_fetched
+from mpitrain.training.command.build import build, is_fetched
+from mpitrain.training.command.config import Config
 from mpitrain.training.command.reading import samples_for
 from mpitrain.training.command.resuming import without_obsolete
 from mpitrain.training.description.changes import changes, stored
@@ -36,7 +36,7 @@ from mpitrain.training.trainer import Trainer
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.devices import on_device
 from mpitrain.training.trainer.ingredients import ranks_of
-from mpitrain.training.trainer.survivors import shield
+from mpitrain.training.weights.survivors import shield
 from mpitrain.world import World
 
 
@@ -162,7 +162,7 @@ def _build_trainer(
         found = changes(saved.origin.description, stored(asked.described(), asked))
         agreed(world, lambda: folder.allowed(found))
     if config.is_published:
-        from mpitrain.training.pretrained.config import with_model
+        from mpitrain.training.command.pretrained import with_model
 
         config = with_model(world, config, None if saved is None else run, signals)
     schema = None if saved is None else agreed(world, lambda: read_schema(saved))

@@ -15,12 +15,12 @@ from mpitrain.data.samples.protocols import DescribedSamples
 from mpitrain.data.samples.schema import Schema
 from mpitrain.engines.agreement import from_rank_0
 from mpitrain.errors import UsageError
+from mpitrain.training.batches.held_out import has_trained_on, holds_out_others, marks_of
+from mpitrain.training.batches.same_data import data_differ, known_by
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.reading import samples_for
 from mpitrain.training.loop.start import notes_of
 from mpitrain.training.store.checkpoint import Checkpoint
-from mpitrain.training.trainer.held_out import has_trained_on, holds_out_others, marks_of
-from mpitrain.training.trainer.same_data import data_differ, known_by
 from mpitrain.world import World
 
 

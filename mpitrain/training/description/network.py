@@ -12,10 +12,10 @@ from mpitrain.base.process.assignments import constructor_parameters
 from mpitrain.base.scalars import native
 from mpitrain.nn.container import descendants, joined
 from mpitrain.nn.layer import Layer, is_plain
-from mpitrain.nn.layer_attributes import CHANGING
 from mpitrain.nn.layers.attention import NORMS, Attention
 from mpitrain.nn.layers.batch_norm import BatchNorm
 from mpitrain.nn.modules.module import Module
+from mpitrain.nn.state_in_weights import CHANGING
 from mpitrain.parallel.expert import mixtures, unevenly_frozen
 from mpitrain.world import World
 

@@ -7,7 +7,7 @@ A description grows as more becomes known: before a job starts it has only optio
 """
 
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -18,7 +18,7 @@ from mpitrain.data.samples.schema import schema_in
 from mpitrain.models import CLASSES, NUMBERS
 from mpitrain.models.forecast import rollout_of
 from mpitrain.models.task import Task
-from mpitrain.parallel.footprint import unwrapped
+from mpitrain.parallel.strategies.maker import Maker
 from mpitrain.training.description.network import Component, Network
 from mpitrain.training.description.options import Options
 
@@ -72,9 +72,9 @@ class Exchange(NamedTuple):
     mixes_statistics: bool = False
 
     @classmethod
-    def of(cls, making: Callable[..., Any], made: object = None) -> "Exchange":
+    def of(cls, making: Maker, made: object = None) -> "Exchange":
         """Describe the strategy that `making` makes. Once it is `made`, its own attributes count."""
-        kind, arguments = unwrapped(making)
+        kind, arguments = making.kind, making.arguments
         known = kind if made is None else made
         parameters = inspect.signature(kind).parameters
         passes_on = "algorithm" in arguments and any(one.kind is one.VAR_KEYWORD for one in parameters.values())

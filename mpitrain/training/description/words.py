@@ -4,7 +4,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from typing import Any
 
 from mpitrain.base.messages.spelling import spelled
 from mpitrain.base.process.assignments import parameters_of
@@ -23,9 +22,9 @@ from mpitrain.collectives.catalogue import (
 from mpitrain.collectives.graphs import graph_of, is_graph_file
 from mpitrain.errors import ScheduleError, UsageError
 from mpitrain.optim import OPTIMISERS, Optimiser
-from mpitrain.parallel import SHARDED, SharedWeights, Strategy
-from mpitrain.parallel.footprint import unwrapped
+from mpitrain.parallel import SHARDED, SharedWeights
 from mpitrain.parallel.strategies.gossip import Gossip
+from mpitrain.parallel.strategies.maker import Maker
 from mpitrain.training.description.options import Options
 from mpitrain.training.description.run import Ranks
 
@@ -36,36 +35,23 @@ OF_THE_EXCHANGE = ("algorithm", "bucket_bytes")
 """The options that a strategy gets as arguments, if it takes them."""
 
 
-def fitting(making: Callable[..., Any], **arguments: Any) -> partial[Any]:
-    """Return `making` with those of the `arguments` that it takes, unless they are None."""
-    taken = parameters_of(making)
-    return partial(making, **{name: one for name, one in arguments.items() if one is not None and name in taken})
-
-
-def name_of_class(making: Callable[..., Any]) -> str:
-    """Return the name of a class or a function, also within a `partial`."""
-    kind = unwrapped(making)[0]
-    return getattr(kind, "__name__", type(kind).__name__)
-
-
-def check_given_once(name: str, value: object, making: Callable[..., Any]) -> None:
+def check_given_once(name: str, value: object, making: Maker) -> None:
     """Raise `UsageError` if a keyword has a `value`, and a `partial` has another one for it."""
-    if unwrapped(making)[1].get(name, value) != value:
+    if making.arguments.get(name, value) != value:
         shown = spelled(name, getattr(value, "name", value))
-        raise UsageError(f"{shown}: the partial of {name_of_class(making)} has another one; give it only once")
+        raise UsageError(f"{shown}: the partial of {making.name} has another one; give it only once")
 
 
-def placed(making: Callable[..., Strategy], options: Options) -> Callable[..., Strategy]:
+def placed(making: Maker, options: Options) -> Maker:
     """Return the class of `sync` that keeps the weights as the options say. Other strategies stay as they are.
 
     On a mesh with `shard`, this is the strategy between the replicas.
     """
-    kind, arguments = unwrapped(making)
     wanted = SharedWeights if options.weights == "shared" else SHARDED[options.sharding]
     wanted = SHARDED[None] if options.is_hybrid else wanted
-    if kind is wanted or kind not in SYNCHRONOUS:
+    if making.kind is wanted or making.kind not in SYNCHRONOUS:
         return making
-    return fitting(wanted, **{name: arguments.get(name) for name in OF_THE_EXCHANGE})
+    return Maker(wanted).with_fitting(**{name: making.arguments.get(name) for name in OF_THE_EXCHANGE})
 
 
 def optimiser_of(given: Callable[..., Optimiser] | str, options: Options) -> Callable[..., Optimiser]:
@@ -74,17 +60,17 @@ def optimiser_of(given: Callable[..., Optimiser] | str, options: Options) -> Cal
     settings = {name: getattr(options, name) for name in ("momentum", "nesterov", "weight_decay")}
     settings = {name: value for name, value in settings.items() if value is not getattr(Options, name)}
     for name, value in settings.items():
-        check_given_once(name, value, making)
+        check_given_once(name, value, Maker.of(making))
         if name not in parameters_of(making):
-            title = given if isinstance(given, str) else name_of_class(making)
+            title = given if isinstance(given, str) else Maker.of(making).name
             raise UsageError(f"{spelled(name, value)}: the optimiser {title} does not take it; omit it")
     return partial(making, **settings) if settings else making
 
 
-def collectives_of(making: Callable[..., Strategy]) -> Sequence[str]:
+def collectives_of(making: Maker) -> Sequence[str]:
     """Return the collectives to which a strategy applies the option `algorithm`."""
-    kind = unwrapped(making)[0]
-    if isinstance(kind, type) and issubclass(kind, Gossip) and "algorithm" not in parameters_of(making):
+    kind = making.kind
+    if isinstance(kind, type) and issubclass(kind, Gossip) and not making.takes("algorithm"):
         return ()
     return getattr(kind, "collectives", ())
 

@@ -1,12 +1,12 @@
 """What a program changes beside its model while it trains. A checkpoint has each rank's, and a resume gives it back.
 
     callback NAME/ATTRIBUTE    of a callback without a `state` of its own: an attribute that the steps have changed
-    function NAME/VARIABLE     likewise of a loss, a schedule, a custom step or an optimiser (kept_attributes.py)
+    function NAME/VARIABLE     likewise of a loss, a schedule, a custom step or an optimiser (resumed_objects.py)
     variable NAME.HOOK/NAME    likewise of such a callback's hook
     started PATH/ATTRIBUTE     one of these that only `on_start` has changed
     form PATH/ATTRIBUTE        what the program had made of one, before the training changed it
     opens/PATH                 `on_start` has made something there that cannot be stored
-    lost PATH/ATTRIBUTE        a step has done so; likewise `opened ...` and `replaced ...` (kept_attributes.py)
+    lost PATH/ATTRIBUTE        a step has done so; likewise `opened ...` and `replaced ...` (resumed_objects.py)
     time PATH/ATTRIBUTE        a step has read a clock; `model ...`: changed a model; `deleted ...`: deleted it
     set PATH/NAME              a setting that a callback has changed elsewhere (set_by_callbacks.py)
     array/NAME                 an array of the samples that a callback has changed (sample_arrays.py)
@@ -36,7 +36,10 @@ from mpitrain.data.samples.adapters import DatasetSamples, Stream
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
 from mpitrain.models.function_loss import FunctionLoss
-from mpitrain.nn.attributes import (
+from mpitrain.nn.container import descendants
+from mpitrain.nn.layer import is_plain
+from mpitrain.nn.program_state import reachable
+from mpitrain.nn.state_encoding import (
     Attributes,
     Decoder,
     Encoded,
@@ -45,14 +48,11 @@ from mpitrain.nn.attributes import (
     foreign_checksum,
     not_stored_by,
 )
-from mpitrain.nn.container import descendants
-from mpitrain.nn.layer import is_plain
-from mpitrain.nn.layer_attributes import holders_in
-from mpitrain.nn.program_state import reachable
+from mpitrain.nn.state_in_weights import holders_in
 from mpitrain.parallel.optimiser_checks import optimisers_in
 from mpitrain.training.loop.callbacks import Callback
 from mpitrain.training.loop.hooks import Hooks
-from mpitrain.training.loop.kept_attributes import KeptAttributes, LostAtResume, holds_numbers, is_moving, is_of_library
+from mpitrain.training.loop.resumed_objects import KeptAttributes, LostAtResume, holds_numbers, is_moving, is_of_library
 from mpitrain.training.loop.set_by_callbacks import SetByCallbacks
 from mpitrain.training.loop.stream_state import StreamState, watches_of
 from mpitrain.training.store.checkpoint import PROGRAM

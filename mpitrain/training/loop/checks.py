@@ -1,4 +1,4 @@
-"""What a run does about wrong hardware: when it compares its ranks (trainer/hardware.py), and what follows.
+"""What a run does about wrong hardware: when it compares its ranks (checks/hardware.py), and what follows.
 
 They are compared before each evaluation, checkpoint and snapshot. So no state is kept that has not passed, and the
 newest one is always one to go back to.
@@ -17,11 +17,10 @@ from mpitrain.errors import UsageError, WrongBits
 from mpitrain.launch.attempt import Attempt
 from mpitrain.launch.lifeline import tell
 from mpitrain.nn.container import descendants
-from mpitrain.training.trainer.assembly import drifting_algorithm
+from mpitrain.parallel.strategies.strategy import drifting_algorithm
+from mpitrain.training.checks.hardware import MOST_BLAMED, REPEATS, Comparisons, Dissent, ask_for_restart
+from mpitrain.training.checks.readings import is_rough
 from mpitrain.training.trainer.base import BaseTrainer
-from mpitrain.training.trainer.hardware import MOST_BLAMED, REPEATS, Comparisons, Dissent, ask_for_restart
-from mpitrain.training.trainer.readings import is_rough
-from mpitrain.training.trainer.same_model import compare_rates
 from mpitrain.world import World
 
 SAME_START = "one model; draw them with one seed, and make each write into them on all ranks"
@@ -67,7 +66,7 @@ class HardwareChecks:
         step = self._trainer.done
         if self._passed == step:
             return
-        compare_rates(self._trainer)
+        self._trainer._compare_rates()
         self.check_replicas()
         if not self._trainer.partition.complete:
             self._check_copies()

@@ -14,8 +14,8 @@ from mpitrain.training.bar import whole_lines
 from mpitrain.training.loop.notebook import LossCurve, is_in_notebook
 from mpitrain.training.loop.results import Listing
 from mpitrain.training.loop.time_shares import SHARED_CORES, Shares
+from mpitrain.training.scoring.evaluation import Evaluation
 from mpitrain.training.trainer.base import StepDone
-from mpitrain.training.trainer.evaluation import Evaluation
 from mpitrain.world import World
 
 if TYPE_CHECKING:

@@ -1,6 +1,6 @@
 """Whether a program is still the one that has trained a stored run: by what it computes, not by its code.
 
-A checkpoint has the readings (trainer/trial.py) of the program as it `first` was, before any step or callback, and as
+A checkpoint has the readings (checks/trial.py) of the program as it `first` was, before any step or callback, and as
 it was at `last`. A callback may change a model or a loss on the way, so a program is the same if it fits either.
 """
 
@@ -19,14 +19,14 @@ from mpitrain.engines.agreement import first_rank, from_rank_0, text_of
 from mpitrain.errors import UsageError
 from mpitrain.nn.program_state import Generators, reachable, wait_for_reading
 from mpitrain.ops.changes import checksum
+from mpitrain.training.checks.diagnosis import squared_norm
+from mpitrain.training.checks.readings import HALF_ROUNDING, Reading, is_rough, is_same
+from mpitrain.training.checks.trial import Trial, apart_from_programs, code_of, first_reading, has_custom_code
+from mpitrain.training.scoring.evaluation import LARGE
 from mpitrain.training.store.summary_file import without_added
 from mpitrain.training.trainer.base import BaseTrainer, StepDone
 from mpitrain.training.trainer.bound_learner import BoundLearner
-from mpitrain.training.trainer.diagnosis import squared_norm
-from mpitrain.training.trainer.evaluation import LARGE
-from mpitrain.training.trainer.readings import HALF_ROUNDING, Reading, is_rough, is_same
 from mpitrain.training.trainer.state import undone
-from mpitrain.training.trainer.trial import Trial, apart_from_programs, code_of, first_reading, has_custom_code
 
 Readings = dict[str, Reading | None]
 

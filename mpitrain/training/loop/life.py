@@ -13,7 +13,7 @@ import shutil
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
-from typing import Any, Protocol
+from typing import Any
 
 import numpy as np
 
@@ -27,14 +27,14 @@ from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.lifeline import ask_for_time
 from mpitrain.launch.machine_faults import STEP
 from mpitrain.launch.times import TIMES
+from mpitrain.training.checks.capacity import lack_for_snapshots
 from mpitrain.training.description.options import Every, Options
 from mpitrain.training.loop.signals import Asked, EndedOutsideSteps, Signals
 from mpitrain.training.loop.start import OpenFolder
-from mpitrain.training.store.checkpoint import FrozenFiles, Origin, Writer, nbytes_of
+from mpitrain.training.store.checkpoint import FrozenFiles, Writer, nbytes_of
 from mpitrain.training.store.folder_lock import check_attempt
-from mpitrain.training.store.run_folder import RunFolder
+from mpitrain.training.store.saveable import Saveable
 from mpitrain.training.store.summary_file import merge_summaries
-from mpitrain.training.trainer.capacity import lack_for_snapshots
 from mpitrain.world import World
 
 JUST_NOW = 1.0
@@ -52,31 +52,6 @@ def record_calls(world: World, folder: OpenFolder) -> None:
     world.barrier()
     if folder.network is None and world.size > 1 and "MPITRAIN_RECORD" not in os.environ:
         RECORDER.keep(folder.files.calls, world.rank, world.size, world)
-
-
-class Saveable(Protocol):
-    """What checkpoints and snapshots need of a run, whoever takes its steps."""
-
-    world: World
-    files: RunFolder
-
-    @property
-    def step(self) -> int:
-        """The number of steps that are done."""
-
-    @property
-    def epoch(self) -> int:
-        """The epoch of the last step, from 1."""
-
-    @property
-    def has_steps_left(self) -> bool:
-        """Whether the run has neither taken its last step, nor been stopped."""
-
-    def state_bytes(self) -> int:
-        """Return about how many bytes `confirmed_state` reads."""
-
-    def confirmed_state(self, compares_cores: bool = True) -> tuple[Origin, Mapping[str, Any]]:
-        """Check the hardware; return the origin of the run's state, and this rank's share of it. Collective."""
 
 
 class RunLife:

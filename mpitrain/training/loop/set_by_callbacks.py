@@ -22,11 +22,11 @@ from mpitrain.base.messages.secrets import without_secrets
 from mpitrain.base.process.ownership import Owner, owner_of
 from mpitrain.data.samples.adapters import DatasetSamples, Stream
 from mpitrain.errors import UsageError
-from mpitrain.nn.attributes import LARGE, MISSING, Attributes, generator_state, is_followed, not_stored_by
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.program_state import reachable
+from mpitrain.nn.state_encoding import LARGE, MISSING, Attributes, generator_state, is_followed, not_stored_by
 from mpitrain.training.loop.callbacks import Callback
-from mpitrain.training.loop.kept_attributes import clock_of, clocks
+from mpitrain.training.loop.resumed_objects import clock_of, clocks
 from mpitrain.training.loop.sample_arrays import SampleArrays
 from mpitrain.training.loop.stream_state import Variables
 

@@ -15,8 +15,9 @@ from mpitrain.ops.tape.grad import grad
 from mpitrain.parallel.pipeline_schedules import SCHEDULES
 from mpitrain.parallel.pipeline_timeline import Costs, timeline
 from mpitrain.training.description.rules import broken
+from mpitrain.training.replica import layers_in
 from mpitrain.training.trainer.base import BaseTrainer
-from mpitrain.training.trainer.replay import allows_graphs, has_users_code, layers_in
+from mpitrain.training.trainer.replay import allows_graphs, has_users_code
 
 FEW_STEPS = 10
 """The times of fewer steps say little."""

@@ -25,6 +25,8 @@ from mpitrain.errors import UsageError
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.machine_faults import STEP
 from mpitrain.launch.record import JobRecord
+from mpitrain.training.batches.held_out import holds_out_others, refuse_trained_on, split_of, with_earlier
+from mpitrain.training.batches.same_data import data_differ
 from mpitrain.training.description.changes import Change, changes, stored
 from mpitrain.training.description.options import Options
 from mpitrain.training.loop.edits import ProgramTrials
@@ -37,8 +39,6 @@ from mpitrain.training.store.folder_lock import check_attempt, watch_lock
 from mpitrain.training.store.run_folder import MANIFEST, RunFolder
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.cleanup import close_when_unused
-from mpitrain.training.trainer.held_out import holds_out_others, refuse_trained_on, split_of, with_earlier
-from mpitrain.training.trainer.same_data import data_differ
 from mpitrain.training.trainer.state import load_saved
 from mpitrain.world import World
 

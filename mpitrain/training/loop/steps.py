@@ -24,6 +24,8 @@ from mpitrain.nn.container import descendants
 from mpitrain.nn.notes import notes_on
 from mpitrain.ops.changes import checksum
 from mpitrain.parallel.mesh import INSIDE
+from mpitrain.training.batches.same_data import fingerprint
+from mpitrain.training.checks.diagnosis import Diagnosis
 from mpitrain.training.description.options import Every
 from mpitrain.training.loop.callbacks import Callback, KeepBest
 from mpitrain.training.loop.carried_state import CarriedState
@@ -38,6 +40,8 @@ from mpitrain.training.loop.start import OpenFolder, notes_of
 from mpitrain.training.loop.summary import distance_of, show, summarise
 from mpitrain.training.loop.time_shares import PARTS, TOGETHER, TimeShares
 from mpitrain.training.loop.timeline import Timeline
+from mpitrain.training.replica.terms import sums_by_name
+from mpitrain.training.scoring.evaluation import Evaluation, EvaluationCutShort
 from mpitrain.training.store.checkpoint import (
     CALLBACKS,
     Checkpoint,
@@ -50,12 +54,9 @@ from mpitrain.training.store.checkpoint import (
 from mpitrain.training.store.summary_file import without_added
 from mpitrain.training.trainer.base import BaseTrainer, StepDone
 from mpitrain.training.trainer.bound_learner import BoundLearner
-from mpitrain.training.trainer.diagnosis import Diagnosis
-from mpitrain.training.trainer.evaluation import Evaluation, EvaluationCutShort
-from mpitrain.training.trainer.same_data import fingerprint
-from mpitrain.training.trainer.state import OLDER, constant_names, constant_state, state_of
-from mpitrain.training.trainer.terms import sums_by_name
+from mpitrain.training.trainer.state import constant_names, constant_state, state_of
 from mpitrain.training.upgrade.migrations import migrate_epoch
+from mpitrain.training.weights.loading import OLDER
 from mpitrain.world import World
 
 if TYPE_CHECKING:

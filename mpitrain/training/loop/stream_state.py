@@ -16,7 +16,15 @@ from typing import Any
 
 from mpitrain.base.process.ownership import Owner, is_ours, owner_of, package_of
 from mpitrain.engines.agreement import first_rank
-from mpitrain.nn.attributes import Attributes, Encoded, Secrets, has_secret, holds_iterator, not_stored_by, public_tree
+from mpitrain.nn.state_encoding import (
+    Attributes,
+    Encoded,
+    Secrets,
+    has_secret,
+    holds_iterator,
+    not_stored_by,
+    public_tree,
+)
 
 
 class Variables(MutableMapping[str, Any]):

@@ -30,14 +30,14 @@ from mpitrain.ops.product_precision import LEAST_SIDE, lack_of_integers
 from mpitrain.parallel.mesh import INSIDE, REPLICAS, sides_of
 from mpitrain.parallel.strategies.catalogue import STRATEGIES
 from mpitrain.parallel.traffic import count_bytes
+from mpitrain.training.checks.hardware import hash_of
 from mpitrain.training.description.rules import BALANCE, broken
 from mpitrain.training.loop.display import print_listing
 from mpitrain.training.loop.results import beside_guessing, by_lead_time
 from mpitrain.training.loop.speed_hints import FEW_STEPS, about_speed, describe_graphs, describe_schedule
 from mpitrain.training.loop.time_shares import PARTS, SHARED_CORES, TOGETHER, WORTH_SHOWING, TimeShares
+from mpitrain.training.scoring.evaluation import Evaluation
 from mpitrain.training.trainer.base import BaseTrainer
-from mpitrain.training.trainer.evaluation import Evaluation
-from mpitrain.training.trainer.hardware import hash_of
 
 if TYPE_CHECKING:
     from mpitrain.base.messages.console import Console
@@ -69,9 +69,9 @@ def distance_of(trainer: BaseTrainer) -> float | None:
     """Return the consensus distance of the replicas' models; None if they have one model. Collective."""
     if trainer.strategy.alike:
         return None
-    from mpitrain.training.trainer.own_scores import consensus_distance
+    from mpitrain.training.scoring.own_scores import consensus_distance
 
-    return consensus_distance(trainer)
+    return consensus_distance(trainer._main)
 
 
 def describe_kernels(precision: str = "fp32") -> str:

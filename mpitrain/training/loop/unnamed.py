@@ -28,6 +28,7 @@ from mpitrain.launch.record import JobRecord
 from mpitrain.nn.layer import described
 from mpitrain.ops.changes import checksum
 from mpitrain.ops.tape.refusals import users_frame
+from mpitrain.training.batches.same_data import data_differ
 from mpitrain.training.description.changes import changes
 from mpitrain.training.description.changes import stored as stored_description
 from mpitrain.training.description.options import Options
@@ -36,7 +37,6 @@ from mpitrain.training.loop.start import OpenFolder, newest_state, notes_of, ope
 from mpitrain.training.store.experiment import plain_settings
 from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.training.trainer.base import BaseTrainer
-from mpitrain.training.trainer.same_data import data_differ
 from mpitrain.training.trainer.state import loaded_on_trial
 
 MOST_TRIED = 16

@@ -43,9 +43,9 @@ from mpitrain.engines.agreement import TREE, agreed, first_text, from_rank_0, te
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.nn.boxes import BLOCK, boxes, copy_block
-from mpitrain.nn.layer_attributes import attribute_names, for_a_file
 from mpitrain.nn.marks import MARK, is_mark
 from mpitrain.nn.omitted_weights import CHECKSUM, checksum_of
+from mpitrain.nn.state_in_weights import attribute_names, for_a_file
 from mpitrain.ops.cast import is_half
 from mpitrain.parallel.pieces import LazyArray, Mean, Piece, Widened
 from mpitrain.training.description.changes import StoredRun
@@ -667,7 +667,7 @@ def run_notes(saved: Any) -> dict[str, Any]:
 
 
 def stored_split(checkpoint: Checkpoint) -> dict[str, Any]:
-    """Return what a checkpoint says of its training and held-out samples; see trainer/held_out.py."""
+    """Return what a checkpoint says of its training and held-out samples; see batches/held_out.py."""
     return dict(run_notes(checkpoint.state.find("run")).get("split", {}))
 
 

@@ -23,10 +23,10 @@
          those of custom optimisers and strategies; the steps that each parameter has missed;
          which strategy has made the state, and the robust mean of the running statistics (trainer/state.py)
     17   the same; long lists of callbacks by columns (nn/columns.py), the arrays of the samples that callbacks have
-         changed, and which attributes of custom layers belong in a file of weights (nn/layer_attributes.py)
+         changed, and which attributes of custom layers belong in a file of weights (nn/state_in_weights.py)
 
 The entry "run" of a state may have the readings of a program's trials (loop/edits.py), the shapes of the inputs,
-checksums of the held-out and of some training samples (trainer/held_out.py), and a mark that the data were read with
+checksums of the held-out and of some training samples (batches/held_out.py), and a mark that the data were read with
 seeded generators. A run may have mpitrain.json (experiment.py). Readers need none of these, and pass over what they do
 not know.
 

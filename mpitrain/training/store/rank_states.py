@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.engines.agreement import TREE, agreed, differs, text_of, vector_from
-from mpitrain.nn.attributes import Encoded, digest_of
+from mpitrain.nn.state_encoding import Encoded, digest_of
 from mpitrain.parallel.mesh import Mesh
 from mpitrain.parallel.pieces import EvenShare, Piece
 from mpitrain.training.store.saved_state import SavedState, required

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, field
 from statistics import median
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
@@ -23,11 +23,9 @@ from mpitrain.launch.lifeline import tell
 from mpitrain.launch.survive.hub import EVENTS, read_note, write_note
 from mpitrain.training.store.checkpoint import Manifests
 from mpitrain.training.store.folder_lock import tell_of_folder
+from mpitrain.training.store.saveable import Saveable
 from mpitrain.training.survive.disk_outage import DiskOutage
 from mpitrain.training.survive.snapshots import SnapshotWriter, name_of
-
-if TYPE_CHECKING:
-    from mpitrain.training.loop.life import Saveable
 
 SHARE = 0.02
 """The share of the time that snapshots may take, with the comparisons of the hardware before them."""
@@ -67,7 +65,7 @@ class Recovery:
     The run has loaded its state. The `manifests` describe its states.
     """
 
-    def __init__(self, run: "Saveable", attempt: Attempt, manifests: Manifests):
+    def __init__(self, run: Saveable, attempt: Attempt, manifests: Manifests):
         self._run = run
         self._attempt = attempt
         self.world, self._first, self._name = run.world, run.step, name_of(run.files)

@@ -31,20 +31,21 @@ from mpitrain.nn.layer import Layer
 from mpitrain.nn.selection import frozen_parameters
 from mpitrain.ops.cast import is_half
 from mpitrain.optim import Optimiser
-from mpitrain.parallel import SHARDED, Strategy
-from mpitrain.parallel.footprint import state_numbers, strategy_numbers, unwrapped
+from mpitrain.parallel import SHARDED
+from mpitrain.parallel.footprint import state_numbers, strategy_numbers
 from mpitrain.parallel.mesh import SIDES
 from mpitrain.parallel.planning.job import Arrangement, Job, Sides
 from mpitrain.parallel.planning.machine import Machine
 from mpitrain.parallel.planning.search import Forecast, Freedom, Planner
 from mpitrain.parallel.planning.wording import nothing_fits, reason
+from mpitrain.parallel.strategies.maker import Maker
 from mpitrain.training.batches import name_of
+from mpitrain.training.checks.capacity import USABLE, memory_for_each_rank
 from mpitrain.training.description import rules
 from mpitrain.training.description.options import AUTO, Options
 from mpitrain.training.description.precision import PRECISIONS
 from mpitrain.training.description.run import Description, Exchange, Ranks
 from mpitrain.training.description.words import check_algorithm, collectives_of, placed
-from mpitrain.training.trainer.capacity import USABLE, memory_for_each_rank
 from mpitrain.training.trainer.ingredients import Ingredients
 from mpitrain.world import World
 
@@ -74,7 +75,7 @@ class Planning(NamedTuple):
     """
 
     run: Description
-    strategy: Callable[..., Strategy]
+    strategy: Maker
     optimiser: Callable[..., Optimiser]
     has_weights: bool
 
@@ -87,7 +88,7 @@ class Planning(NamedTuple):
             global_batch=global_batch,
             dtype=PRECISIONS[options.precision].dtype,
             state=state_numbers(self.optimiser) + (options.average > 0) + strategy_numbers(self.strategy),
-            one_model=getattr(unwrapped(self.strategy)[0], "alike", True),
+            one_model=getattr(self.strategy.kind, "alike", True),
             frozen=frozen_parameters(network, options.freeze or ()),
             published_type=_published_type(network) if self.has_weights else None,
             on_host=options.device == "cpu",

@@ -19,17 +19,18 @@ from mpitrain.errors import Diverged, UsageError
 from mpitrain.nn.container import descendants
 from mpitrain.ops.product_precision import Products
 from mpitrain.parallel.strategies.strategy import NOTHING, Exchanged
+from mpitrain.training.batches.same_data import known_by
+from mpitrain.training.checks.same_model import compare_rates
+from mpitrain.training.checks.trial import Trial
 from mpitrain.training.description.run import Description
-from mpitrain.training.trainer.bound_learner import Blocks, BoundLearner, join_blocks
+from mpitrain.training.scoring.evaluation import Evaluation
+from mpitrain.training.trainer.bound_learner import BoundLearner
 from mpitrain.training.trainer.cleanup import Resources
-from mpitrain.training.trainer.evaluation import Evaluation
-from mpitrain.training.trainer.initial import schema_of_data
 from mpitrain.training.trainer.keywords import grouped
 from mpitrain.training.trainer.lost_changes import FixedArguments
 from mpitrain.training.trainer.option_groups import Computation, Optimisation, Parallelism
-from mpitrain.training.trainer.same_data import known_by
-from mpitrain.training.trainer.same_model import compare_rates
-from mpitrain.training.trainer.trial import Trial
+from mpitrain.training.weights.initial import schema_of_data
+from mpitrain.training.weights.learner_state import Blocks, join_blocks
 from mpitrain.world import World
 
 if TYPE_CHECKING:
@@ -245,6 +246,11 @@ class BaseTrainer(FixedArguments, ABC):
         """Add the learning rates of a step to the hash that `fit` compares between the ranks."""
         self._rates_hash = hash((self._rates_hash, *map(float, rates))) % 2**62
 
+    def _compare_rates(self) -> None:
+        """Raise `UsageError` if the program's code has given the ranks different learning rates. Collective."""
+        if not is_ours(type(self)) or any(callable(one.rate) for one in self._learners.values()):
+            compare_rates(self._main, self.done, self._rates_hash)
+
     def _compare_attributes(self) -> None:
         """Find out whether `consensus` must exchange the attributes of custom layers. Collective."""
         for learner in self._learners.values():
@@ -254,7 +260,7 @@ class BaseTrainer(FixedArguments, ABC):
         """Note that so many steps are `done`. Collective for ranks that train one model."""
         self.done = done
         if done.bit_count() == 1 or done == self.batches.last:  # ever more rarely
-            compare_rates(self)
+            self._compare_rates()
             self._compare_attributes()
         if self._is_left_to_program:
             if self.mesh.sides["pipeline"] > 1:  # the stages compute with copies of the layers

@@ -36,10 +36,10 @@ from mpitrain.ops.indices import note_checks, unread_checks
 from mpitrain.ops.norm import sum_of_squares
 from mpitrain.ops.tape.traced import flattened, mapped
 from mpitrain.training.batches import Batches, Totals
+from mpitrain.training.replica import Replica, check_outputs
+from mpitrain.training.replica.terms import Summands
 from mpitrain.training.trainer.passes import Passes
 from mpitrain.training.trainer.replay import MOST_RENEWALS, STALE, passes_undone, roots_of
-from mpitrain.training.trainer.replica import Replica, check_outputs
-from mpitrain.training.trainer.terms import Summands
 
 KEPT = 16
 """Graphs at most. Usual are those of the first and of later microbatches, in an epoch's last step and in the others."""

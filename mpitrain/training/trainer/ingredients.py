@@ -9,12 +9,12 @@ from mpitrain.nn.layer import Layer
 from mpitrain.optim import Optimiser
 from mpitrain.optim.groups import ParameterGroup
 from mpitrain.parallel.mesh import Mesh
-from mpitrain.parallel.strategies.strategy import Strategy
+from mpitrain.parallel.strategies.maker import Maker
 from mpitrain.training.description.run import (
     Ranks,
 )
-from mpitrain.training.trainer.initial import Initial
-from mpitrain.training.trainer.start import Start
+from mpitrain.training.weights.initial import Initial
+from mpitrain.training.weights.start import Start
 from mpitrain.world import World
 
 
@@ -30,7 +30,7 @@ class Ingredients(NamedTuple):
     task: Task
     samples: Any
     optimiser: Callable[..., Optimiser]
-    strategy: Callable[..., Strategy]
+    strategy: Maker
     lr: float | Callable[[int, int], float]
     device: Device
     mesh: Mesh | None = None

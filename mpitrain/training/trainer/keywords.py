@@ -17,7 +17,6 @@ import numpy as np
 
 from mpitrain.base.messages.log import logger
 from mpitrain.base.messages.spelling import named, spelled
-from mpitrain.base.process.assignments import parameters_of
 from mpitrain.base.process.ownership import is_ours
 from mpitrain.base.scalars import native
 from mpitrain.collectives.algorithm import Algorithm
@@ -27,10 +26,10 @@ from mpitrain.errors import TORCH_LOOP, UsageError
 from mpitrain.models.task import Task
 from mpitrain.nn.container import descendants
 from mpitrain.optim import SGD
-from mpitrain.parallel import SHARDED, SharedWeights, Strategy, strategy_named
-from mpitrain.parallel.footprint import unwrapped
+from mpitrain.parallel import SHARDED, SharedWeights, strategy_named
 from mpitrain.parallel.mesh import Mesh
 from mpitrain.parallel.strategies.catalogue import STRATEGIES, compressor_named
+from mpitrain.parallel.strategies.maker import Maker
 from mpitrain.training.batches import name_of
 from mpitrain.training.description.misplaced import VALUES, check_placed, put_in_place, remedy_for
 from mpitrain.training.description.options import AUTO, OPTIONS, PARTS, Options
@@ -42,9 +41,7 @@ from mpitrain.training.description.words import (
     check_algorithm,
     check_given_once,
     collectives_of,
-    fitting,
     graph_named,
-    name_of_class,
     optimiser_of,
     placed,
 )
@@ -96,7 +93,7 @@ def refuse_keyword(taker: type, known: Collection[str], name: str, value: object
     """Raise `TypeError` for a keyword that is neither a parameter of a class, nor `known`. Say what to write."""
     known = {*known, *inspect.signature(taker).parameters} - {"options"}
     remedies = [f"give it to {other}" for other, names in TAKEN_ELSEWHERE.items() if name in names]
-    if isinstance(strategy, str) and strategy not in ("", "sync") and name in parameters_of(strategy_named(strategy)):
+    if isinstance(strategy, str) and strategy not in ("", "sync") and strategy_named(strategy).takes(name):
         remedies.append(f"use strategy='{strategy.partition('(')[0]}({name}={value})'")
     aliases = {(one.alias or "")[2:].replace("-", "_"): option for option, one in OPTIONS.items()}
     meant = [aliases[name]] if aliases.get(name) in known else get_close_matches(name, known, 1, cutoff=0.75)
@@ -132,7 +129,7 @@ def translated(
     if (graph := graph_named(keywords["topology"])) is not None:
         if not isinstance(keywords["strategy"], str):  # for a word, a rule says so
             check_given_once("graph", graph, strategy)
-        strategy = fitting(strategy, graph=graph)
+        strategy = strategy.with_fitting(graph=graph)
         run = replace(run, options=replace(run.options, topology=asked.topology or graph.name))
     options = run.options
     if keywords["decays"] not in (None, "all", "weights"):
@@ -226,7 +223,7 @@ def _weighted(task: Task, class_weights: Any) -> Task:
     return task if class_weights is None or isinstance(class_weights, str) else task.with_class_weights(class_weights)
 
 
-def _strategy(world: World, keywords: Mapping[str, Any], asked: Options) -> tuple[Callable[..., Strategy], Description]:
+def _strategy(world: World, keywords: Mapping[str, Any], asked: Options) -> tuple[Maker, Description]:
     """Return what makes the strategy, with its algorithm and its compressor; and the description that says so."""
     making, options, algorithm = keywords["strategy"], asked, keywords["algorithm"]
     exchange = {name: getattr(asked, name) for name in OF_THE_EXCHANGE if getattr(asked, name) != IN_GROUPS[name]}
@@ -234,54 +231,55 @@ def _strategy(world: World, keywords: Mapping[str, Any], asked: Options) -> tupl
         exchange["algorithm"] = algorithm
     if isinstance(making, str):
         making = strategy_named(asked.strategy, asked.compress)
+    elif not callable(making):
+        raise TypeError(f"strategy={making!r}: expected a name such as 'gossip', or a class of mpitrain.parallel")
     else:
+        making = Maker.of(making)
         options = _with_object(asked, making)
         for name, value in exchange.items():
             check_given_once(name, value, making)
-        exchange |= {name: value for name, value in unwrapped(making)[1].items() if name in OF_THE_EXCHANGE}
+        exchange |= {name: value for name, value in making.arguments.items() if name in OF_THE_EXCHANGE}
         making = _compressing(making, asked.compress) if asked.compress else making
     making = placed(making, options)
     if asked.algorithm != "auto":
         check_algorithm(asked.algorithm, collectives_of(making), ranks_of(world))
     own = getattr(exchange.get("algorithm"), "name", "")  # the rules refuse an algorithm that the strategy drops
-    return fitting(making, **exchange) if exchange else making, Description(options=options, own_algorithm=own)
+    return making.with_fitting(**exchange), Description(options=options, own_algorithm=own)
 
 
-def _with_object(options: Options, making: Callable[..., Strategy]) -> Options:
+def _with_object(options: Options, making: Maker) -> Options:
     """Return the options with the words that a strategy's class stands for, so that the same rules hold for it."""
-    if not callable(making):
-        raise TypeError(f"strategy={making!r}: expected a name such as 'gossip', or a class of mpitrain.parallel")
-    kind, arguments = unwrapped(making)
+    kind, arguments = making.kind, making.arguments
     found: dict[str, Any] = {}
     if shard := next((shard for shard, one in SHARDED.items() if one is kind), None):
         found["shard"] = shard
     if kind is SharedWeights:
         found["weights"] = "shared"
     if kind not in SYNCHRONOUS:
-        found["strategy"] = name_of_class(kind)
+        found["strategy"] = making.name
     if arguments.get("compress") is not None:
-        found["compress"] = name_of_class(arguments["compress"])
+        found["compress"] = Maker.of(arguments["compress"]).name
     if isinstance(arguments.get("algorithm"), str):
         found["algorithm"] = full_name(arguments["algorithm"])
     for name, value in found.items():
         if getattr(options, name) not in (value, getattr(Options, name)):
             given = spelled(name, getattr(options, name))
-            raise UsageError(f"{given}: expected none with strategy={name_of_class(kind)}, which has another one")
+            raise UsageError(f"{given}: expected none with strategy={making.name}, which has another one")
     return replace(options, **found)
 
 
-def _compressing(making: Callable[..., Strategy], compress: str) -> Callable[..., Strategy]:
+def _compressing(making: Maker, compress: str) -> Maker:
     """Return what makes a strategy that is given as a class, with the compressor of a word."""
-    if unwrapped(making)[0] in SYNCHRONOUS:
+    if making.kind in SYNCHRONOUS:
         return strategy_named("sync", compress)
-    if unwrapped(making)[0] is STRATEGIES["diloco"]:  # whose class depends on the compressor
-        return partial(strategy_named("diloco", compress), **unwrapped(making)[1])
-    if "compress" not in parameters_of(making):
+    if making.kind is STRATEGIES["diloco"]:  # whose class depends on the compressor
+        return strategy_named("diloco", compress).with_arguments(**making.arguments)
+    if not making.takes("compress"):
         raise UsageError(
-            f"compress={compress!r}: expected none with {name_of_class(making)}, which does not take `compress`; or "
+            f"compress={compress!r}: expected none with {making.name}, which does not take `compress`; or "
             f"give a built-in strategy by its name, such as strategy='gossip'"
         )
-    return partial(making, compress=compressor_named(compress))
+    return making.with_arguments(compress=compressor_named(compress))
 
 
 def _plain(value: Any) -> Any:

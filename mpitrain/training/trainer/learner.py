@@ -14,10 +14,10 @@ from mpitrain.nn.modules.random_numbers import RandomNumbers
 from mpitrain.nn.modules.recording import present_recording
 from mpitrain.ops.tape.refusals import refusal
 from mpitrain.optim import Optimiser
-from mpitrain.training.trainer.initial import Initial
 from mpitrain.training.trainer.keywords import initial_weights, refuse_keyword, refuse_torch_module
 from mpitrain.training.trainer.lost_changes import RATE
 from mpitrain.training.trainer.option_groups import Optimisation
+from mpitrain.training.weights.initial import Initial
 
 OF_A_LEARNER = tuple(field.name for field in fields(Optimisation))
 """The options that each learner has for itself."""

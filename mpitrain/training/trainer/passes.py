@@ -32,11 +32,11 @@ from mpitrain.parallel.mesh import INSIDE, OWN_SAMPLES, Mesh
 from mpitrain.parallel.pipeline import Microbatch
 from mpitrain.parallel.strategies.strategy import Exchanged, Strategy
 from mpitrain.training.batches import Batches, StreamBatches, Totals
+from mpitrain.training.checks.coupling_probes import CouplingProbe
 from mpitrain.training.description.options import Options
-from mpitrain.training.trainer.coupling import WholeBatchLoss
-from mpitrain.training.trainer.coupling_probes import CouplingProbe
+from mpitrain.training.replica import Replica
+from mpitrain.training.replica.whole_batch import WholeBatchLoss
 from mpitrain.training.trainer.replay import Replay, next_check
-from mpitrain.training.trainer.replica import Replica
 from mpitrain.training.trainer.step_clock import StepClock
 
 if TYPE_CHECKING:
@@ -101,7 +101,7 @@ class Passes:
         """Return the batches that these passes take of some samples. `ignored`: the label that does not count."""
         kind: Callable[..., Batches] = StreamBatches if isinstance(samples, Stream) else Batches
         if self.options.non_iid is not None:
-            from mpitrain.training.non_iid_batches import NonIIDBatches
+            from mpitrain.training.batches.non_iid import NonIIDBatches
 
             kind = partial(NonIIDBatches, non_iid=self.options.non_iid)
         return batches_of(kind, samples, self.options, self.mesh, ignored)

@@ -24,7 +24,7 @@ from mpitrain.base.messages.sizes import format_size
 from mpitrain.base.process.capturing import with_effects
 from mpitrain.errors import UsageError
 from mpitrain.nn.captured import for_capture, has_own_method, is_transparent
-from mpitrain.nn.layer import Call, Finished, Layer, all_layers
+from mpitrain.nn.layer import Call, Finished
 from mpitrain.nn.logits import DeferredLogits
 from mpitrain.nn.notes import is_built_in
 from mpitrain.nn.program_state import state_put_back
@@ -35,7 +35,7 @@ from mpitrain.ops.tape.traced import flattened, mapped
 from mpitrain.parallel.pipeline import LossSums, Microbatch
 from mpitrain.training.description.rules import GRAPHS, broken
 from mpitrain.training.description.run import Description
-from mpitrain.training.trainer.replica import Replica
+from mpitrain.training.replica import Replica, layers_in
 from mpitrain.world import World
 
 KEPT = 8
@@ -349,14 +349,6 @@ class Replay:
             work()
         checksums = [zlib.crc32(one.view(np.uint8).data) for one in (self._gradients, self._replica.buffers)]
         return (checksums, repr([one.args for one in reports]), repr(self._replica.terms.summands)), reports
-
-
-def layers_in(layer: Layer) -> Iterator[Layer]:
-    """Yield a layer and all layers in it, also in wrappers, and the modules whose code its copies run."""
-    for one in all_layers(layer):
-        yield one
-        if (source := getattr(one, "_source", one)) is not one and isinstance(source, Layer):
-            yield source
 
 
 def has_users_code(replica: Replica) -> bool:

@@ -8,7 +8,7 @@ bits wherever it is computed. What remains is to give every sum over the parts o
     losses, statistics   one row for each part, which all ranks add       `sum_of_parts`
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -24,11 +24,11 @@ from mpitrain.nn.layout import Layout
 from mpitrain.ops.product_precision import Products
 from mpitrain.parallel import Strategy
 from mpitrain.parallel.fixed_tree import homes_of, nested
-from mpitrain.parallel.footprint import unwrapped
 from mpitrain.parallel.mesh import OWN_SAMPLES, Mesh
 from mpitrain.parallel.pipeline import Microbatch
 from mpitrain.parallel.strategies.buckets import cut_buckets
 from mpitrain.parallel.strategies.hybrid import Hybrid
+from mpitrain.parallel.strategies.maker import Maker
 from mpitrain.parallel.strategies.strategy import Exchanged
 from mpitrain.parallel.tree_gradients import ShardedTreeAccumulator, TreeAccumulator
 from mpitrain.training.batches import Batches, PartBatches, Totals, sum_of_parts
@@ -66,12 +66,12 @@ def _arithmetic(precision: str) -> str:
     return instruction_set(precision == "fp64") + (", int16" if Products(precision).on_integers else "")
 
 
-def algorithm_for(strategy: Callable[..., Strategy], mesh: Mesh, layout: Layout, side: str = "data") -> dict[str, Any]:
+def algorithm_for(strategy: Maker, mesh: Mesh, layout: Layout, side: str = "data") -> dict[str, Any]:
     """Return the strategy's arguments for an algorithm that sums in the fixed tree: the one that it names, or the best.
 
     `layout` is that of the whole network: all stages of a pipeline need the same tree. Collective.
     """
-    (kind, options), world = unwrapped(strategy), mesh[side]
+    kind, options, world = strategy.kind, strategy.arguments, mesh[side]
     collective, asked = kind.collectives[0], options.get("algorithm", "auto")
     if asked != "auto":
         tree_of([_found(collective, asked)], world, kind, asked)
@@ -123,11 +123,11 @@ def tree_of(algorithms: list[Any], world: World, kind: Any, name: object) -> "Tr
     return trees.pop()
 
 
-def _tree_of_strategy(strategy: Strategy, making: Callable[..., Strategy]) -> "Tree":
+def _tree_of_strategy(strategy: Strategy, making: Maker) -> "Tree":
     """Return the tree in which a strategy adds the gradients of its ranks."""
     found = [plan.found for plan in strategy.plans]  # type: ignore[attr-defined]
     # A stage on which nothing learns has no plans, but it must have the same parts as the others.
-    found = found or [_found(strategy.collectives[0], unwrapped(making)[1]["algorithm"])]
+    found = found or [_found(strategy.collectives[0], making.arguments["algorithm"])]
     return tree_of(found, strategy.world, type(strategy), strategy.algorithms)
 
 
@@ -141,7 +141,7 @@ class ReproduciblePasses(Passes):
 
     is_reproducible = True
 
-    def __init__(self, *arguments: Any, making: Callable[..., Strategy]):
+    def __init__(self, *arguments: Any, making: Maker):
         self._making = making
         super().__init__(*arguments)
         self.turns, self._buffers = self.gradients.turns, self.replica.buffers
@@ -153,7 +153,7 @@ class ReproduciblePasses(Passes):
     def _accumulator(self) -> TreeAccumulator | ShardedTreeAccumulator:
         strategy, partition, parts = self.strategy, self.partition, self.options.parts or 1
         if isinstance(strategy, Hybrid):
-            makers = unwrapped(self._making)[1]
+            makers = self._making.arguments
             inner = _tree_of_strategy(strategy.inner, makers["inner"])
             outer = _tree_of_strategy(strategy.outer, makers["outer"])
             home = homes_of(outer, range(parts))[self.mesh.at["data"]]

@@ -28,20 +28,19 @@ from mpitrain.ops.tape.traced import is_array, is_inexact, mapped, plain
 from mpitrain.optim import Optimiser
 from mpitrain.parallel.strategies.strategy import Exchanged, Strategy
 from mpitrain.parallel.update import Update
+from mpitrain.training.checks.coupling_probes import LessonProbe
+from mpitrain.training.checks.diagnosis import Diagnosis, symptom_of
 from mpitrain.training.description.network import describe_network
 from mpitrain.training.description.run import LearnerDescription
 from mpitrain.training.trainer.assembly import checked_group
 from mpitrain.training.trainer.bound_learner import BoundLearner
-from mpitrain.training.trainer.coupling_probes import LessonProbe
-from mpitrain.training.trainer.diagnosis import Diagnosis, symptom_of
-from mpitrain.training.trainer.initial import Initial, start_of
 from mpitrain.training.trainer.keywords import translated
 from mpitrain.training.trainer.learner import Learner
 from mpitrain.training.trainer.lost_changes import RATE
 from mpitrain.training.trainer.passes import wait_for_passes
-from mpitrain.training.trainer.start import Start
-from mpitrain.training.trainer.trained_attributes import join_attributes
-from mpitrain.training.trainer.write_watch import adopt_values
+from mpitrain.training.weights.inherited_state import join_attributes
+from mpitrain.training.weights.initial import Initial, start_of
+from mpitrain.training.weights.start import Start
 from mpitrain.world import World
 
 
@@ -250,14 +249,6 @@ class StepLearner(BoundLearner):
             copy_marks(leader.network, self.network)
         self.strategy.publish()
         self.writes.masters.refresh()
-
-    def adopt_writes(self) -> None:
-        """Bring what the program's step has written into the masters, and into the arrays that layers compute with."""
-        if self.writes.lends:
-            self.writes.masters.adopt(self.writes.masters.written())
-            self.writes.masters.commit()
-        elif self.strategy.masters is not self.strategy.values and self.options.weights != "shared":
-            adopt_values(self.strategy)
 
     def _arrays(self) -> dict[str, Array]:
         """Return the parameters in full precision, and the buffers, by their names in the network. Collective."""

@@ -24,16 +24,16 @@ from mpitrain.nn.layer import Layer
 from mpitrain.nn.layers.attention import Attention
 from mpitrain.nn.layers.batch_norm import BatchNorm, SyncBatchNorm
 from mpitrain.nn.layout import Layout, adapt_network
+from mpitrain.training.batches.same_data import data_differ, fingerprint, known_by
 from mpitrain.training.description.changes import Change, learners_of
 from mpitrain.training.store.checkpoint import Checkpoint, Origin, Weights, read_schema
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.bound_learner import BoundLearner
-from mpitrain.training.trainer.initial import schema_of_run
-from mpitrain.training.trainer.matching import scaled_as
-from mpitrain.training.trainer.same_data import data_differ, fingerprint, known_by
-from mpitrain.training.trainer.start import Start
 from mpitrain.training.upgrade.run_texts import Built, text_changes
 from mpitrain.training.upgrade.tables import has_same_options, resize
+from mpitrain.training.weights.initial import schema_of_run
+from mpitrain.training.weights.matching import scaled_as
+from mpitrain.training.weights.start import Start
 
 Say = Callable[[str], None]
 

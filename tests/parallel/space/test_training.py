@@ -15,7 +15,7 @@ from mpitrain.optim import LBFGS, SGD, AdamW
 from mpitrain.parallel import SHARDED
 from mpitrain.parallel.space.picture import drawn
 from mpitrain.testing import assert_equals_serial
-from mpitrain.training.trainer.hardware import Comparisons
+from mpitrain.training.checks.hardware import Comparisons
 from mpitrain.training.trainer.state import load_state, state_of
 
 same = partial(assert_equals_serial, steps=2, global_batch=3)

@@ -10,7 +10,8 @@ from mpitrain.parallel import strategy_named
 from mpitrain.parallel.strategies.catalogue import COMPRESSED, STRATEGIES
 from mpitrain.training.store.checkpoint import Checkpoint, Origin, Weights, read
 from mpitrain.training.store.saved_state import SavedState
-from mpitrain.training.trainer.state import MADE_BY, load_saved, load_state, state_of
+from mpitrain.training.trainer.state import load_saved, load_state, state_of
+from mpitrain.training.weights.saving import MADE_BY
 
 RANDOM = np.random.default_rng(0)
 LABELS = RANDOM.integers(0, 4, 301)

@@ -219,7 +219,7 @@ def test_a_strategy_from_a_file_of_ones_own(tmp_path):
         "class Alone(OwnModels):\n    '''Never exchanges anything.'''\n"
     )
     assert run(config(tmp_path / "runs", strategy=str(path)), 2)["apart"] > 0.01
-    assert strategy_named(f"{path}:Alone").func.__name__ == "Alone"
+    assert strategy_named(f"{path}:Alone").name == "Alone"
     with pytest.raises(UsageError, match=r"mine\.py:Other': expected .*mine\.py:Alone"):
         strategy_named(f"{path}:Other")
 
@@ -230,8 +230,8 @@ def test_the_parameters_of_a_custom_strategy_are_what_was_typed(tmp_path):
         "from mpitrain.parallel import OwnModels\n"
         "class Mine(OwnModels):\n    def __init__(self, *given, late=True, mu=0.01, warm=5, **options): ...\n"
     )
-    assert strategy_named(f"{path}(late=False, mu=10, warm=0)").keywords == {"late": False, "mu": 10, "warm": 0}
-    assert strategy_named(f"{path}(late=true)").keywords == {"late": True}
+    assert strategy_named(f"{path}(late=False, mu=10, warm=0)").arguments == {"late": False, "mu": 10, "warm": 0}
+    assert strategy_named(f"{path}(late=true)").arguments == {"late": True}
     assert refused(strategy_named, f"{path}(late=off)").endswith("late=off: expected true or false")
 
 

@@ -14,9 +14,10 @@ from typing import NamedTuple
 
 import numpy as np
 
-from mpitrain.data.loading.assemble import Found, assemble
+from mpitrain.data.loading.assemble import assemble
 from mpitrain.data.loading.cache import SMALL
 from mpitrain.data.loading.fitting import numbers_of
+from mpitrain.data.loading.found import Found
 from mpitrain.data.loading.request import Request
 from mpitrain.data.readers.tables.cells import FEW_CLASSES, NO_CLASS
 from mpitrain.data.readers.tables.columns import ID_NAME, TIME_NAME

@@ -4,8 +4,9 @@ import re
 
 import numpy as np
 
-from mpitrain.data.loading.assemble import Found, assemble
+from mpitrain.data.loading.assemble import assemble
 from mpitrain.data.loading.fitting import check_kind
+from mpitrain.data.loading.found import Found
 from mpitrain.data.loading.request import Request
 from mpitrain.data.readers.tables.features import read_features
 from mpitrain.data.readers.tables.prepare import Conversion

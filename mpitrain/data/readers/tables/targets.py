@@ -7,7 +7,7 @@ from functools import partial
 
 import numpy as np
 
-from mpitrain.data.loading.assemble import Part
+from mpitrain.data.loading.found import Part
 from mpitrain.data.loading.request import Request
 from mpitrain.data.loading.team import Team
 from mpitrain.data.readers.tables.cells import CLASS_NAMES, number, number_text

@@ -3,7 +3,8 @@
 import re
 import shlex
 
-from mpitrain.data.loading.assemble import Found, assemble
+from mpitrain.data.loading.assemble import assemble
+from mpitrain.data.loading.found import Found
 from mpitrain.data.readers.tables.cells import FEW_CLASSES
 from mpitrain.data.readers.tables.columns import Profile
 from mpitrain.data.readers.tables.doubts import quantities_of

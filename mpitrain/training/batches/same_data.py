@@ -1,0 +1,146 @@
+"""Whether all ranks have the same data, and by which numbers these are known."""
+
+import hashlib
+import math
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import numpy as np
+
+from mpitrain.base.graph import Graph, arrays_of, as_graph
+from mpitrain.base.messages.rank_names import numbered
+from mpitrain.base.process.global_generators import seeded
+from mpitrain.data import Stream
+from mpitrain.data.samples.batch import NO_TARGETS, SAME_TEXT, as_batch, packed_targets, unpacked_targets
+from mpitrain.data.samples.labelled import Labelled
+from mpitrain.engines.agreement import TREE, first_rank, rows
+from mpitrain.errors import UsageError
+from mpitrain.nn.program_state import Generators, reachable
+from mpitrain.nn.state_encoding import generator_state
+from mpitrain.ops.tape.traced import flattened
+from mpitrain.parallel.mesh import Mesh
+from mpitrain.parallel.space.reading import SlabSamples
+from mpitrain.training.batches import HELD_OUT, name_of
+from mpitrain.training.description.options import Options
+from mpitrain.world import World
+
+LARGE_FIELD = 1 << 18
+"""Numbers in the inputs of one sample."""
+
+
+def _stated(targets: np.ndarray) -> np.ndarray:
+    """Return the targets of a batch; none if they follow from its inputs, and so tell nothing more of the data."""
+    return np.zeros(len(targets), NO_TARGETS) if targets.dtype == np.dtype([(SAME_TEXT, np.uint32)]) else targets
+
+
+def _sums(batch: Any, name: str, by_place: bool = False) -> list[float]:
+    """Return the sum of the absolute values of each array of a batch; `by_place`, later samples weigh more."""
+    inputs, targets, *_ = as_batch(batch, name)
+    inputs = arrays_of(inputs) if isinstance(inputs, Graph) else inputs
+    arrays = [
+        np.abs(array) for array in flattened((inputs, unpacked_targets(_stated(targets))))[0] if array is not None
+    ]
+    return [float((array.T * np.arange(1.0, len(array) + 1) if by_place else array).sum()) for array in arrays]
+
+
+@contextmanager
+def _seeded(options: Options, reached: list[Any]) -> Iterator[None]:
+    """Let samples be read with the same random numbers each time, and on each rank. Put the generators back.
+
+    These are the global generators, and those among the objects that are `reached` from the samples.
+    """
+    generators = Generators(reached)
+    try:
+        with seeded((options.seed, HELD_OUT)):
+            generators.seed_own(options.seed)
+            yield
+    finally:
+        generators.put_back()
+
+
+def _generators_of(samples: Any) -> list[Any]:
+    return [one for one in reachable(samples, through_all=True) if generator_state(one) is not None]
+
+
+def known_by(world: World, samples: Any, mesh: Mesh | None, options: Options) -> tuple[float, ...]:
+    """Return some numbers by which the data are known. Raise `UsageError` if they differ between ranks, which would
+    train on what others hold out.
+
+    Held-out samples are normalised by all of those to train on, so that they tell of both. The space ranks of a
+    `mesh` each read only their slab of files.
+    """
+    sums, generators = [], _generators_of(samples)
+    slab = SlabSamples.of(samples, mesh) if mesh is not None and getattr(samples, "streamed", False) else None
+    if samples.test_count:
+        source = samples if slab is None else slab.samples
+
+        def read() -> list[float]:
+            with _seeded(options, generators):
+                return _sums(source.test_batch(slice(0, min(8, samples.test_count))), name_of(samples))
+
+        sums = read()
+        is_steady = isinstance(samples, Labelled) or np.array_equal(sums, read(), equal_nan=True)
+        sums = sums if first_rank(world, not is_steady) is None else []  # as by generators without a seed
+    if slab is not None and sums:
+        total = slab.slabs.world.allreduce(np.array(sums)).tolist()
+        sums = total if slab.cuts_targets else [total[0], *sums[1:]]
+    own = np.array([samples.steps if isinstance(samples, Stream) else samples.count, samples.test_count, *sums], float)
+    first = []
+    if isinstance(samples, Labelled) and not samples.streamed:  # rows in another order have the same statistics
+        with _seeded(options, generators):
+            first = _sums(samples.batch(np.arange(min(16, samples.count))), name_of(samples), by_place=True)
+    shown = np.array([*own, *first])
+    differs = not np.allclose(shown, world.bcast(shown.copy(), algorithm=TREE), rtol=1e-4, equal_nan=True)
+    if first_rank(world, differs) is not None:
+        others = np.flatnonzero(rows(world, np.array([int(differs)]))).tolist()
+        raise UsageError(
+            f"{name_of(samples)}: {numbered(others)} {'has' if len(others) == 1 else 'have'} other samples than rank "
+            f"0, expected the same arrays on all ranks; if they are drawn or shuffled, give the generator a seed",
+            agreed=True,
+        )
+    return tuple(own.tolist())
+
+
+def with_middle_rows(samples: Any) -> Any:
+    """Return samples of large fields so that only their middle row is read; others as they are."""
+    if isinstance(samples, Labelled) and math.prod(samples.shape) > LARGE_FIELD:
+        return samples._slab(range(samples.shape[0] // 2, samples.shape[0] // 2 + 1)) or samples
+    return samples
+
+
+def fingerprint(samples: Any, shown: tuple[float, ...], options: Options, whole: bool = False) -> str:
+    """Return a checksum of the data: of the numbers that are `shown` of them, and of some 256 targets from all over.
+
+    Of large fields only the middle row is read. Runs of 0.4.0 and before have read them `whole`.
+    """
+    samples = samples if whole else with_middle_rows(samples)
+    digest = hashlib.sha256(" ".join(f"{number:.4g}" for number in shown).encode())
+    if not isinstance(samples, Stream):
+        generators = _generators_of(samples)
+        spread = np.arange(0, samples.count, math.ceil(samples.count / 256))
+
+        def read(indices: np.ndarray) -> bytes:
+            with _seeded(options, generators):
+                inputs, targets, *_ = samples.batch(indices)
+            if (graph := as_graph(inputs, name_of(samples))) is None:
+                arrays = [_stated(packed_targets(targets, inputs, name_of(samples)))]
+            else:
+                arrays = flattened(unpacked_targets(as_batch((graph, targets), name_of(samples)).targets))[0]
+            return b"".join(array.tobytes() for array in arrays)
+
+        blocks = [spread[start : start + 16] for start in range(0, len(spread), 16)]  # inputs may be large
+        targets = list(map(read, blocks))
+        if isinstance(samples, Labelled) or not blocks or targets[0] == read(blocks[0]):
+            digest.update(b"".join(targets))
+    return digest.hexdigest()[:8]
+
+
+def data_differ(world: World, samples: Any, shown: tuple[float, ...], checksum: str, options: Options) -> bool:
+    """Return whether rank 0's samples have another `fingerprint` than a stored `checksum`, if any. Collective."""
+    differ = (
+        world.rank == 0
+        and checksum
+        and all(checksum != fingerprint(samples, shown, options, one) for one in (False, True))
+    )
+    return bool(world.allreduce(np.array([int(bool(differ))]), "max")[0])

@@ -1,0 +1,250 @@
+"""A learner's state as a checkpoint has it: arrays by name, which ranks of any mesh can take.
+
+done, last_loss                    numbers
+deal                               with --non-iid: the number of replicas, and a checksum of who has which sample
+values/fc1.weight                  a vector of the strategy, cut into parameters
+3:optimiser.velocity/fc1.weight    the same of replica 3, where each has its own
+3:rights/pipeline 1 of 2,...       another array of that replica, from a rank that is not its first
+optimiser.past/... with shard ...  several vectors in one array of custom code, which only the same division can take
+frozen/fc1.weight                  a parameter that does not learn
+optimiser.steps/of critic          another array of one learner, whose parameters are such as values/critic.fc1.weight
+statistics/norm.mean               a buffer: one row for each rank, or one if all have the same
+statistics/lstm.reads_padding      the mark of a layer that an earlier release has trained (nn/marks.py)
+robust/norm.mean                   one row: the robust mean of those rows, if the strategy takes one
+made_by                            which strategy has made the state, if it keeps more than weights and optimiser
+layers/block.mean                  of a custom layer, as the weights have it (nn/state_in_weights.py)
+layers.first, layers.each          the same, where ranks have their own (store/rank_states.py)
+evaluated/fc1.weight               a parameter as the `consensus` of a subclass gives it
+epoch, run, callbacks/, program.   what `TrainingLoop` adds
+
+What all replicas have alike is written once and read once: by the first of them, or in portions by the first rank of
+each node if it is large (`portion_of`). They broadcast what they have read.
+"""
+
+import json
+import math
+import zlib
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import compress
+from typing import Any
+
+import numpy as np
+
+from mpitrain.base.array import Array, to_host
+from mpitrain.base.process.ownership import is_ours
+from mpitrain.engines.agreement import TREE, text_of
+from mpitrain.nn.marks import marks_of
+from mpitrain.parallel.pieces import EvenShare, Piece, pieces, portion_of
+from mpitrain.parallel.strategies.strategy import Strategy
+from mpitrain.training.store.checkpoint import (
+    CALLBACKS,
+    EVALUATED,
+    FROZEN,
+    LAYERS,
+    PROGRAM,
+    ROBUST,
+    STATISTICS,
+)
+from mpitrain.training.store.rank_states import keys_of
+from mpitrain.training.weights.custom_state import (
+    ATTRIBUTES,
+    custom_state,
+    custom_vectors,
+    sides_within,
+)
+from mpitrain.training.weights.learner_state import LearnerState
+
+OF_THE_RUN = ("done", "last_loss")
+
+
+MADE_BY, DEAL = "made_by", "deal"
+
+
+BESIDES = (
+    *OF_THE_RUN,
+    "epoch",
+    "run",
+    MADE_BY,
+    DEAL,
+    STATISTICS,
+    ROBUST,
+    FROZEN,
+    CALLBACKS,
+    EVALUATED,
+    LAYERS,
+    *keys_of(LAYERS),
+    *keys_of(PROGRAM),
+)
+"""What a state has besides that of the strategy."""
+
+
+OF_THE_UPDATE = ("optimiser.", "average.")
+"""How the names of vectors begin that belong to one rank alone, so that they can be read in place."""
+
+
+PORTABLE = ("values", "skipped", "idle"), (*OF_THE_UPDATE, "loss_scale.", ATTRIBUTES)
+"""The names that pass between strategies, and how further ones begin. `ATTRIBUTES` are named after their class."""
+
+
+def state_of_learner(learner: LearnerState, statistics_differ: bool) -> dict[str, Any]:
+    strategy, replicas = learner.strategy, learner.mesh[learner.partition.sides.same_state]
+    learner.stand_in_for_crashed()
+    state = _statistics(learner, statistics_differ)
+    state |= custom_state(learner)
+    common, own = custom_vectors(learner)
+    own |= strategy.own_state()
+    frozen = learner.replica.frozen
+    state |= first_held(learner, FROZEN, frozen.first_pieces())
+    common |= strategy.state()
+    if learner.world.rank == 0 and private_names({*common, *own}):
+        state[MADE_BY] = np.frombuffer(json.dumps(maker_of(strategy._between_replicas)).encode(), np.uint8)
+    number, count = 0 if replicas.rank == 0 or not learner.is_replicated else None, 1
+    if learner.is_replicated and strategy.alike:
+        number, count = portion_of(replicas, sum(one.nbytes for one in common.values() if strategy._is_vector(one)))
+        if strategy.part is not None:  # all shards are cut into as many portions
+            number, count = json.loads(text_of(strategy.world, json.dumps([number, count])))
+    stacked = _take_stacked(learner, common)
+    if replicas.rank == 0 or not learner.is_replicated:
+        state |= stacked
+    if number is not None:
+        state |= _named(learner, common, learner.world.rank == 0, number, count)
+    is_first = not any(learner.mesh.at[side] for side in sides_within(learner))
+    keyed = _take_stacked(learner, own, is_own=True)
+    keyed |= _named(learner, own, is_first)
+    if not is_first:
+        others = {name: array for name, array in own.items() if not strategy._is_vector(array)}
+        keyed |= {f"{name}/{name_of_place(learner)}": np.array(to_host(array)) for name, array in others.items()}
+    return state | {f"{replicas.rank}:{name}": array for name, array in keyed.items()}
+
+
+def maker_of(strategy: Strategy) -> dict[str, str]:
+    """Return the names of the strategy, its compressor and its graph, which give a meaning to its state."""
+    compressor = getattr(strategy.feedback or strategy, "compressor", None)
+    kind = "" if compressor is None else type(getattr(compressor, "inner", compressor)).__name__
+    return {"strategy": type(strategy).__name__, "compressor": kind, "graph": strategy._graph}
+
+
+def private_names(names: Iterable[str]) -> set[str]:
+    """Return those names of a state that only the strategy can use that has made it."""
+    portable, beginnings = PORTABLE
+    return {name for name in names if name not in (*portable, *BESIDES) and not name.startswith(beginnings)}
+
+
+def _statistics(learner: LearnerState, may_differ: bool) -> dict[str, Any]:
+    """Return the buffers on rank 0: a row for each rank of those that differ, and one of the others. Collective."""
+    world = learner.world
+    buffers = learner.own_statistics()
+    if may_differ and learner.options.balance:  # a reader would not know the weights of the mean
+        learner.average_statistics()
+        buffers = learner.replica.buffers
+    own = _whole(learner, buffers)
+    rows = {name: array[np.newaxis] for name, array in own.items()}
+    if may_differ and own:
+        checksums = np.array([zlib.crc32(array.tobytes()) for array in own.values()])
+        differing = list(compress(own, world.allreduce(np.stack([checksums, -checksums]), "max").sum(axis=0)))
+        every = (
+            world.gather(np.concatenate([own[name].ravel() for name in differing]), algorithm=TREE)
+            if differing
+            else None
+        )
+        for name in differing:
+            if every is not None:
+                part, every = np.split(every.reshape(world.size, -1), [own[name].size], axis=1)
+                rows[name] = part.reshape(-1, *own[name].shape).copy()
+    rows |= {name: mark[np.newaxis] for name, mark in marks_of(learner.model).items()}
+    state = {f"{STATISTICS}/{name}": array for name, array in rows.items()}
+    if may_differ and learner.strategy._between_replicas._robust_mean is not None:
+        state |= {
+            f"{ROBUST}/{name}": row[np.newaxis] for name, row in _whole(learner, learner.mean_statistics()).items()
+        }
+    return state if world.rank == 0 else {}
+
+
+def _whole(learner: LearnerState, buffers: Array) -> dict[str, np.ndarray]:
+    """Return a copy of the whole model's buffers by name, given those of this rank's part. Collective."""
+    partition = learner.partition
+    return partition.whole.named_buffers(np.array(to_host(partition.gathered_buffers(buffers))))
+
+
+def name_of_place(learner: LearnerState) -> str:
+    """Return a name for this rank's part of the network, which is the same only on a mesh that cuts it alike."""
+    at, sides = learner.mesh.at, learner.mesh.sides
+    cut = (side for side in sides_within(learner) if side in ("pipeline", "tensor") or sides[side] > 1)
+    return ",".join(f"{side} {at[side]} of {sides[side]}" for side in cut)
+
+
+def is_stacked(learner: LearnerState, array: Array, is_own: bool) -> bool:
+    """Return whether custom code keeps several numbers for each master in one array, and ranks divide the masters.
+
+    What `is_own` to a replica is stored for each rank anyway, and can be mistaken only for another shard's.
+    """
+    strategy, count = learner.strategy, len(learner.strategy.masters)
+    is_divided = (strategy.part is not None and strategy.world.size > 1) or not learner.partition.complete
+    if not (learner.mesh.sides["shard"] > 1 if is_own else is_divided) or strategy._is_vector(array):
+        return False
+    is_custom = not (is_ours(type(strategy._between_replicas)) and is_ours(type(learner.update.plain)))
+    return is_custom and 1 < count <= array.size and array.size % count == 0
+
+
+def name_of_division(learner: LearnerState) -> str:
+    """Return a name for the very elements that this rank's masters are. It begins as those of its learner's do."""
+    strategy, slots = learner.strategy, learner.partition.layout.slots
+    shard = "" if strategy.part is None else f"{strategy.world.rank} of {strategy.world.size} "
+    checksum = zlib.crc32(repr(([one[:3] for one in slots], strategy._divided)).encode())
+    return f"{slots[0].name} with shard {shard}{name_of_place(learner)} {checksum:08x}"
+
+
+def _take_stacked(learner: LearnerState, kept: dict[str, Array], is_own: bool = False) -> dict[str, Any]:
+    """Remove the stacked arrays from those `kept`, and return them by their keys."""
+    names = [name for name, array in kept.items() if is_stacked(learner, array, is_own)]
+    return {f"{name}/{name_of_division(learner)}": np.array(to_host(kept.pop(name))) for name in names}
+
+
+def _named(
+    learner: LearnerState, kept: Mapping[str, Array], numbers: bool, portion: int = 0, portions: int = 1
+) -> dict[str, Any]:
+    """Cut the vectors among `kept` into parameters. Other arrays are included as they are, if `numbers` says so.
+
+    Of each vector it takes one of so many `portions`.
+    """
+    found = dict[str, Any]()
+    for name, array in kept.items():
+        if learner.strategy._is_vector(array):
+            shares = _shares(learner, array, portion, portions)
+            found |= first_held(learner, name, ((key, one._replace(array=to_host(one.array))) for key, one in shares))
+        elif numbers:
+            found[name] = np.array(to_host(array))
+    return found
+
+
+def _shares(learner: LearnerState, own: Array, portion: int, portions: int) -> Iterator[tuple[str, Piece]]:
+    """Yield the pieces in one of so many `portions` of a vector like the masters.
+
+    Each parameter gets a piece, if only an empty one, so that the files of all shares are of one kind.
+    """
+    layout, strategy = learner.partition.layout, learner.strategy
+    spans, number, count = [slice(0, layout.count)], portion, portions
+    if strategy.part is not None:
+        spans, number, count = [*strategy._divided], strategy.world.rank * count + number, strategy.world.size * count
+    held = dict(pieces(own, layout, strategy.part))
+    if count == 1 or not spans:
+        yield from held.items()
+        return
+    for slot in (slot for slot in layout.slots if math.prod(slot.shape)):
+        span = next(span for span in spans if span.stop > slot.offset)
+        even = EvenShare(span.start - slot.offset, span.stop - slot.offset, number, count)
+        piece = Piece(own[:0], layout.parameters[slot.name].shape, slot.cut, even=even)
+        if wanted := even.within(math.prod(slot.shape)):
+            array = held[slot.name].array[wanted.start - held[slot.name].start :][: len(wanted)]
+            piece = piece._replace(array=array, start=wanted.start)
+        yield slot.name, piece
+
+
+def first_held(learner: LearnerState, name: str, held: Iterable[tuple[str, Piece]]) -> dict[str, Any]:
+    """Return those pieces of the vector `name` that no earlier rank of this replica has."""
+    owners, found = learner.partition.owners, {}
+    for parameter, piece in held:
+        if owners is None or owners.first[parameter]:
+            whole = piece.array.size == math.prod(piece.shape) and (piece.even is None or piece.even.shares == 1)
+            found[f"{name}/{parameter}"] = piece.array.reshape(piece.shape) if whole else piece
+    return found

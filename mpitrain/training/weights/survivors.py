@@ -1,0 +1,182 @@
+"""A training on virtual ranks whose interconnect has faults: it goes on with the living ranks, or it says why not.
+
+A strategy names the kinds of faults that it `outlives`. Then a crashed rank learns nothing more, and nobody hears it.
+But its program goes on, since evaluations and checkpoints need all ranks: see engines/virtual/silence.py. For these it
+holds the mean of the living ranks' models, so that the mean of all is that of the living.
+"""
+
+from collections.abc import Collection
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from mpitrain.base.messages.rank_names import numbered
+from mpitrain.collectives.graph_weights import both_ways, tree_from
+from mpitrain.engines.agreement import rows
+from mpitrain.errors import Deadlock
+from mpitrain.parallel.mesh import Mesh
+from mpitrain.parallel.strategies.catalogue import COMPRESSED, STRATEGIES
+from mpitrain.parallel.strategies.own_models import OwnModels
+from mpitrain.parallel.strategies.strategy import Strategy
+from mpitrain.training.replica import Replica
+from mpitrain.world import World
+
+if TYPE_CHECKING:
+    from mpitrain.engines.virtual.job import Job
+
+FAULTS = {"lose": "lost messages", "crash": "a crashed rank", "cut": "a cut link"}
+ALL_CRASHED = "all ranks have crashed: no model is left"
+
+NOTICE = 8
+"""The steps between the news of a crash or a cut, and the step in which all ranks act on it."""
+
+
+def shield(world: World, stops: str = "") -> "Job | None":
+    """Do `Job.shield`, if the world's ranks are virtual and have such faults. Then return their job."""
+    job = getattr(getattr(world, "host", world), "faulty_job", None)
+    if job is not None:
+        job.shield(stops)
+    return job
+
+
+def survivors_of(mesh: Mesh, replica: Replica, strategy: Strategy, has_own_step: bool) -> "Survivors | None":
+    """Return the survivors of a learner's faults. None if there are no faults, or if these will end the training."""
+    if (job := shield(mesh.world)) is None:
+        return None
+    if stops := _why_it_stops(job, mesh, replica, strategy._between_replicas, has_own_step):
+        job.shield(stops)
+        return None
+    return Survivors(mesh.world, strategy, replica.buffers, job)
+
+
+def _name_of(strategy: object) -> str:
+    """Return what an error calls a strategy."""
+    names = {home.partition(":")[2]: name for name, home in (*STRATEGIES.homes.items(), *COMPRESSED.homes.items())}
+    name = names.get(type(strategy).__name__, type(strategy).__name__)
+    return f"{name} with a compressor" if hasattr(strategy, "compressor") else name
+
+
+def _cannot_outlive(strategy: object, kinds: Collection[str]) -> str:
+    faults = " or ".join(text for kind, text in FAULTS.items() if kind in kinds)
+    return f"the strategy {_name_of(strategy)} cannot go on after {faults}; gossip, dpsgd and sgp can"
+
+
+def _why_it_stops(job: "Job", mesh: Mesh, replica: Replica, strategy: Strategy, has_own_step: bool) -> str:
+    """Return why the learner can go on after none of the job's faults; "" if it outlives some."""
+    name, kinds = _name_of(strategy), {fault.kind for fault in job.silence.faults}
+    if kinds.isdisjoint(getattr(strategy, "outlives", ())):
+        return _cannot_outlive(strategy, kinds)
+    if job.silence.lost_share(ever=True) > (most := getattr(strategy, "_most_lost", 1.0)):
+        return f"the strategy {name} is unstable if more than {100 * most:g} % of the messages are lost; use gossip"
+    if getattr(strategy, "average", 0):
+        return f"{name}(average=...) takes the mean of all ranks, which needs every message; omit average"
+    if mesh.sides["data"] < mesh.world.size or not replica.device.on_host:
+        return f"{name} goes on after faults only on CPUs, with one rank for each replica"
+    if has_own_step:
+        return "a StepTrainer cannot go on after faults; a Trainer can"
+    if job.silence.wait is None:
+        return f'{name} goes on after faults if the interconnect has a wait, such as gossip_wait = "5 ms"'
+    return ""
+
+
+class Survivors:
+    """Keeps the crashed ranks of a `job` out of a learner's results.
+
+    Attributes:
+        is_alive: Whether this rank has ended its last step without a crash.
+        living: The number of such ranks, at the last `stand_in`.
+    """
+
+    def __init__(self, world: World, strategy: Strategy, buffers: Any, job: "Job"):
+        assert isinstance(strategy, OwnModels)
+        self._world, self._strategy, self._buffers = world, strategy, buffers
+        self._job, self._members = job, world.members  # type: ignore[attr-defined]
+        self.is_alive, self.living = True, world.size
+        self._last_model: np.ndarray | None = None  # of a crashed rank
+        self._has_stood_in = True  # since the last step
+        self._checked: list[bool] = []  # which faults had begun when the graph was last checked
+        self._changes = 0  # of the graph, on which this rank has acted
+
+    def after_step(self, done: int) -> None:
+        """Act on the faults that are known when so many steps are `done`. Undo the step if this rank has crashed.
+
+        Raises:
+            Deadlock: A fault has begun that the strategy does not outlive.
+        """
+        self._has_stood_in = False
+        silence = self._job.silence
+        for fault in silence.faults:
+            if fault.kind not in self._strategy.outlives and fault.at <= self._job.kernel.now:  # type: ignore[operator]
+                raise Deadlock(f"{fault}: {_cannot_outlive(self._strategy, [fault.kind])}")
+        holding = [fault.holds_at(self._job.kernel.now) for fault in silence.faults]
+        if self._world.rank == 0 and holding != self._checked:
+            self._checked = holding
+            self._check_graph()
+        changes = silence.known_changes()
+        if changes > self._changes and done >= silence.agreed_steps.setdefault(changes, done + NOTICE):
+            self._changes = changes
+            self._strategy._forget_neighbours()
+        if self._job.ranks[self._members[self._world.rank]].retired is None:
+            return
+        if self._last_model is None:
+            self.is_alive, self._last_model = False, self._strategy.masters.copy()
+        self._strategy.masters[...] = self._last_model
+        self._strategy.publish()
+
+    def stand_in(self) -> None:
+        """Give each crashed rank the mean of the living ranks' models and running statistics. Collective."""
+        if self._has_stood_in:
+            return
+        self._has_stood_in = True
+        self.living = int(self._world.allreduce(np.array([int(self.is_alive)]))[0])
+        if not self.living:
+            raise Deadlock(ALL_CRASHED)
+        self._replace_if_crashed(self._buffers)
+        self._strategy._stand_in(self._replace_if_crashed)
+        if not self.is_alive:
+            self._last_model = self._strategy.masters.copy()
+
+    def _replace_if_crashed(self, array: np.ndarray) -> np.ndarray:
+        """Return the mean of the living ranks' arrays, and write it into those of the others. Collective."""
+        mean = self._world.allreduce(array.copy() if self.is_alive else np.zeros_like(array)) / self.living
+        if not self.is_alive:
+            array[...] = mean
+        return mean
+
+    def _check_graph(self) -> None:
+        """Raise `Deadlock` if the faults have cut the strategy's graph in parts, so that the models cannot agree."""
+        from mpitrain.engines.virtual.lossy_gossip import weights_of_rounds
+
+        job, members, graph = self._job, self._members, getattr(self._strategy, "graph", None)
+        living = {rank for rank, member in enumerate(members) if job.ranks[member].retired is None}
+        if not living:
+            raise Deadlock(ALL_CRASHED)
+        if graph is None:
+            return
+        rounds = weights_of_rounds(graph, len(members))
+        pushes = getattr(self._strategy, "pushes", False)  # where a graph is directed, its weights vanish during a cut
+        can_heal = all(one.means and (not pushes or one.heard == one.sent) for one in rounds)
+
+        def is_open(source: int, target: int) -> bool:
+            cuts = job.silence.cut_by(job.fabric.route(members[source], members[target]).links)
+            return target in living and all(can_heal and fault.lasting for fault in cuts)
+
+        edges = {(rank, peer) for one in rounds for rank in living for peer in one.sent[rank] if is_open(rank, peer)}
+        for neighbours in both_ways(edges):
+            if apart := sorted(living.difference(tree_from(min(living), neighbours))):
+                raise Deadlock(
+                    f"at {float(job.kernel.now):g} s the faults have cut {numbered(apart)} off from rank {min(living)} "
+                    f"in the graph {graph.name}, so their models cannot agree; use a graph with more edges"
+                )
+
+    def summary(self) -> dict[str, Any]:
+        """Return what the faults have done, as summary.json has it. Collective."""
+        self.stand_in()
+        world, strategy, silence = self._world, self._strategy, self._job.silence
+        crashed = np.flatnonzero(rows(world, np.array([int(not self.is_alive)]))).tolist()
+        drift = None
+        if (sums := getattr(strategy, "running_sums", None)) is not None:
+            moved = world.allreduce(sums.moved[len(sums.moved) - len(strategy.masters) :].copy())
+            drift = float(np.linalg.norm(moved) / (np.linalg.norm(world.allreduce(strategy.masters.copy())) or 1))
+        counts = {f"{fate}_messages": silence.counts[fate] for fate in ("arrived", "lost", "silenced")}
+        return {"crashed_ranks": crashed, **counts, "drift": drift}
