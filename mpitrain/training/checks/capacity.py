@@ -1,8 +1,8 @@
-"""Whether the vectors and the fields of a network fit into memory. A trainer asks before it allocates them.
+"""Check that a model's vectors and its activations of fields fit into memory, before a trainer allocates them.
 
-Each rank finds its limits. Rank 0 adds up the needs of those that are under the same one, such as those of a node.
-Of activations only those count that built-in layers keep of large fields. Scratch memory does not count, and neither
-does memory that the system can take back: so nothing is refused that would fit.
+Each rank finds its memory limits. Rank 0 adds up the needs of the ranks that share a limit, such as those of a node.
+Activations count only if built-in layers keep them for large fields. Scratch memory does not count, and neither does
+memory that the system can reclaim: so nothing is refused that would fit.
 """
 
 import gc
@@ -45,44 +45,44 @@ from mpitrain.training.description.run import Exchange
 from mpitrain.world import World
 
 CHECKED_FROM = 1 << 21
-"""Parameters. A smaller network needs less memory than the interpreter."""
+"""The fewest parameters for which memory is checked. A smaller model needs less memory than the interpreter."""
 
 LARGE_FIELDS = 1 << 20
-"""Numbers in the inputs of a microbatch, from which its activations count."""
+"""The fewest input elements in a microbatch for which activations are counted."""
 
 USABLE = 0.85
-"""The share of the free memory that a choice of a mesh may fill: a forecast can be 15 % too low."""
+"""The share of the free memory that a chosen mesh may fill: the predicted need can be 15 % too low."""
 
 HEADROOM = 1.25
-"""A remedy is named only if so many times its vectors would fit."""
+"""The safety factor for advice: an option is suggested only if this multiple of its memory need would fit."""
 
 
 class Need(NamedTuple):
-    """The bytes that a rank is about to allocate, and that the keeper of its host will hold for its `snapshots`."""
+    """The bytes that a rank is about to allocate, and those that its host's keeper will hold for its `snapshots`."""
 
     private: int
     shared: int
     snapshots: int = 0
 
     def under(self, limit: Limit) -> int:
-        """Return the bytes that count for a limit."""
+        """Return the bytes of this need that count against `limit`."""
         return self.private * limit.private + self.shared * limit.shared + self.snapshots * limit.others
 
 
 class Activations(NamedTuple):
-    """The bytes that layers keep of `each` whole sample, the `samples` of a rank in a step, and its `microbatches`."""
+    """The bytes of activations for `each` whole sample, with a rank's `samples` and `microbatches` in a step."""
 
     each: int = 0
     samples: int = 0
     microbatches: int = 1
 
     def of_rank(self, slabs: int) -> int:
-        """Return the bytes of a microbatch on one of so many space ranks."""
+        """Return the bytes of a microbatch's activations on one rank, if `slabs` space ranks share each field."""
         return self.each * (self.samples // self.microbatches) // slabs
 
 
 def activations_of(network: Layer, sample: Any, mesh: Mesh, options: Options, samples: int) -> Activations:
-    """Return what a step of so many `samples` keeps of large fields; nothing where that is not known for sure."""
+    """Return the activations of large fields in a step of `samples` samples; 0 bytes if their size is uncertain."""
     found = Activations(0, samples // mesh.size(("data", "shard")), options.parts or options.microbatches or 1)
     numbers = sum(math.prod(one.shape) for one in flattened(sample)[0] if getattr(one, "ndim", 0) > 2)
     is_plain = mesh.size(("data", "shard", "space")) == mesh.world.size and not (options.recompute or options.balance)
@@ -95,7 +95,7 @@ def activations_of(network: Layer, sample: Any, mesh: Mesh, options: Options, sa
 
 
 def limits() -> list[Limit]:
-    """Return the limits of this process, and that of the folder in which ranks share memory, if they need one."""
+    """Return the memory limits of this process, and that of the shared-memory folder if the ranks need one."""
     host, found = socket.gethostname(), memory_limits()
     if (folder := arena.backing_folder()) is not None:
         with suppress(OSError):
@@ -106,7 +106,7 @@ def limits() -> list[Limit]:
 
 
 def free_for_each_rank(world: World) -> tuple[float, str]:
-    """Return the bytes that every rank can take at the same time, and the limit that says so. Collective."""
+    """Return the bytes that all ranks can each allocate at once, and a description of that limit. Collective."""
     every = [Limit(*one) for found in gathered_values(world, limits()) for one in found]
     sharing = Counter(limit.key for limit in every)
     shares = [(max(0, one.free) / sharing[one.key], f"that is free {one.what}") for one in every if one.private]
@@ -115,7 +115,7 @@ def free_for_each_rank(world: World) -> tuple[float, str]:
 
 
 def memory_for_each_rank(world: World, device: Device | None) -> tuple[float, str]:
-    """Return `free_for_each_rank` on CPUs; else the bytes of the smallest GPU, and words for that. Collective."""
+    """Return `free_for_each_rank` on CPUs; else the bytes of the smallest GPU, and "on the GPU". Collective."""
     if device is None or device.on_host:
         return free_for_each_rank(world)
     own = device.xp.cuda.runtime.getDeviceProperties(device.index)["totalGlobalMem"]
@@ -123,14 +123,14 @@ def memory_for_each_rank(world: World, device: Device | None) -> tuple[float, st
 
 
 class Account(NamedTuple):
-    """A rank's limits, and what it needs: as things are (""), and with other options."""
+    """A rank's memory limits, and its needs by option. The key "" stands for the current options."""
 
     limits: Sequence[Limit]
     needs: dict[str, Need]
 
 
 class Shortage(NamedTuple):
-    """So many `ranks` under a `limit` need more bytes than are free."""
+    """An exceeded memory `limit`, with the number of `ranks` that share it and the bytes `needed` by all of them."""
 
     limit: Limit
     ranks: int
@@ -138,8 +138,8 @@ class Shortage(NamedTuple):
 
 
 def shortage(accounts: Sequence[Account], option: str = "", times: float = 1.0) -> Shortage | None:
-    """Return the limit that the ranks exceed by the largest factor with an `option`, if they need so many `times` as
-    much. None if they exceed none."""
+    """Return the limit that the ranks exceed by the largest factor with `option`, after their needs are multiplied
+    by `times`. Return None if they exceed no limit."""
     sums: dict[str, Shortage] = {}
     for account in accounts:
         for limit in account.limits:
@@ -184,7 +184,7 @@ def check_memory(
 
 
 def lack_for_snapshots(world: World, nbytes: int) -> str:
-    """Return why snapshots of so many bytes of this rank do not fit into memory; "" if they do. Collective."""
+    """Return why snapshots of `nbytes` bytes on this rank do not fit into memory; "" if they fit. Collective."""
     if (attempt := current_attempt()) is None or first_rank(world, nbytes >= CHECKED_FROM) is None:
         return ""
     kept = snapshots_on_a_node(world.node_size < world.size) * nbytes // min(2, attempt.number)
@@ -197,7 +197,7 @@ def lack_for_snapshots(world: World, nbytes: int) -> str:
 
 
 def _refusal(accounts: Sequence[Account], parameters: int, kept: int = 0) -> str:
-    """Return the message for ranks that exceed a limit; "" if they exceed none. Each has `kept` bytes of fields."""
+    """Return the error text if the ranks exceed a limit, else "". `kept` is a rank's bytes of activations."""
     if (short := shortage(accounts)) is None:
         return ""
     who = "a rank needs" if short.ranks == 1 else f"{short.ranks} ranks need"
@@ -218,7 +218,7 @@ def _refusal(accounts: Sequence[Account], parameters: int, kept: int = 0) -> str
 
 
 def _with_fields(needs: dict[str, Need], fields: Activations, mesh: Mesh) -> dict[str, Need]:
-    """Return the `needs` of the vectors with the activations added, and the remedies that save those."""
+    """Add the activations to the `needs` of the vectors. Also return the needs of options that reduce activations."""
     slabs = mesh.sides["space"]
     kept = dict.fromkeys(needs, fields.of_rank(slabs))
     if fields.each:
@@ -232,7 +232,7 @@ def _with_fields(needs: dict[str, Need], fields: Activations, mesh: Mesh) -> dic
 def _needs(
     mesh: Mesh, partition: ModelPartition, strategy: Maker, state: int, dtype: np.dtype, types: Types
 ) -> dict[str, Need]:
-    """Return what this rank needs now (""), and after each of some remedies; those on more ranks begin with -n."""
+    """Return this rank's memory need now (key "") and with each remedy. Remedies with more ranks begin with -n."""
     layout, ranks, master = (
         partition.layout,
         mesh.size(ReplicaSides.of(mesh.sides["shard"]).summing),
@@ -288,7 +288,7 @@ def _needs(
 def _frozen_need(
     mesh: Mesh, partition: ModelPartition, blocks: Blocks, types: Types, dtype: np.dtype, nodes: int
 ) -> Need:
-    """Return this rank's share of the frozen weights, which so many `nodes` divide, and its rounded copies of them."""
+    """Return the memory for this rank's share of the frozen weights, divided over `nodes`, and its rounded copies."""
     sizes = [(math.prod(slot.shape), types[slot.name]) for slot in partition.frozen.slots]
     kept = sum(size * kind.itemsize for size, kind in sizes)
     copies = sum(size * dtype.itemsize for size, kind in sizes if needs_copy(kind, dtype, on_host=True))
@@ -303,7 +303,7 @@ def _frozen_need(
 
 
 def _remedy(accounts: Sequence[Account], ranks: int) -> str:
-    """Name the first options with which the vectors would fit. So many `ranks` share the exceeded limit."""
+    """Return advice that names the first options with which the run would fit. `ranks` share the exceeded limit."""
     fitting = [option for option in accounts[0].needs if option and shortage(accounts, option, HEADROOM) is None]
     remedies = [f"use {option}" for option in fitting if option.startswith("--")]
     more = (option for option in fitting if option.startswith("-n"))

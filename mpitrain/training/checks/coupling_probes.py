@@ -1,9 +1,9 @@
-"""Refuse a model or a loss that couples samples where the batch is cut, since its results would depend on the cut.
+"""Refuse a model or a loss that couples samples if the batch is split, since its results would depend on the split.
 
     CouplingProbe    the model of a `Trainer`, on a few samples; and its loss, on outputs that a step has computed
-    LessonProbe      a loss that is given to `learn`, with all that it calls
+    LessonProbe      a loss that is given to `learn`, with all the code that it calls
 
-Only a program's own code is tried (coupling_trial.py). Batch norm and dropout meanwhile compute as in an evaluation.
+Only custom code is tested (coupling_trial.py). Batch norm and dropout meanwhile compute as in an evaluation.
 """
 
 import math
@@ -40,31 +40,31 @@ from mpitrain.training.replica.whole_batch import Piece, Pieces, joined
 from mpitrain.world import World
 
 DUE = (0, 10)
-"""After how many steps of a start there is a trial. Weights that begin as zeros may hide a coupling from the first."""
+"""The steps after a start, from 0, with a coupling test. Weights that begin as zeros may hide a coupling at first."""
 
 MODEL_SAMPLES = 4
-"""The most samples on which a model is tried."""
+"""The most samples on which a model is tested for coupling."""
 
 PROBED_SAMPLES, PROBED_NUMBERS = 32, 1 << 20
-"""The most samples on which a loss is tried; fewer, but two at least, if their outputs have more numbers."""
+"""The most samples and output elements on which a loss is tested for coupling. At least two samples are used."""
 
 COMPARED = 4096
 """The most numbers of one row of a model's output that are compared."""
 
 LOSS_TOLERANCE, TOLERANCE, HALF_TOLERANCE = 1e-4, 1e-3, 2e-2
-"""Relative. A task's loss is tried in float64, but may use float32 inside. A model computes in its own type."""
+"""Relative tolerances. A task's loss is tested in float64, but may use float32 inside. A model uses its own dtype."""
 
 COUPLES = "couples samples: its result for one depends on the others of the batch, and so on ranks and microbatches"
 IF_MEANT = "if each rank and microbatch is meant to be a batch of its own, set"
 
 
 class CouplingProbe:
-    """Tries the model and the loss of a `replica` in some of the first steps.
+    """A test, in some of the first steps, of whether the model or the loss of a `replica` couples samples.
 
     Args:
         everyone: The ranks that train one model, among those of the `job`.
-        sharing: Those of them that have this rank's layers, and other samples.
-        is_cut: Whether that model gets a step's batch in several parts. If not, only a loss from a function is tried.
+        sharing: The ranks of `everyone` that have the same layers as this rank, but other samples.
+        is_cut: Whether the model gets a step's batch in several parts. If not, only a loss from a function is tested.
     """
 
     def __init__(self, replica: Replica, everyone: World, sharing: World, job: World, is_cut: bool):
@@ -82,15 +82,15 @@ class CouplingProbe:
 
     @property
     def is_due(self) -> bool:
-        """Whether the present step has a trial, for which its passes must be plain."""
+        """Whether the current step has a coupling test. Its passes must then run plainly, without replay."""
         return self._steps in self._due
 
     def cancel(self) -> None:
-        """Make no trial, for a test that finds where the results of two meshes differ."""
+        """Turn off the coupling tests, so that a test can find where the results of two meshes differ."""
         self._due = ()
 
     def try_model(self, batches: Batches, call: Call) -> None:
-        """Raise `UsageError` if the model couples samples, or its loss on graphs. Call it before a step. Collective."""
+        """Raise `UsageError` if the model, or a loss on graphs, couples samples. Call it before a step. Collective."""
         replica = self._replica
         has_terms = self._is_cut and self._is_custom and is_named(batches.take(call.step, 0).targets)
         if not (self._suspects or has_terms):
@@ -137,7 +137,7 @@ class CouplingProbe:
         )
 
     def _samples(self, batches: Batches, step: int) -> Batch:
-        """Return as many samples on all ranks: of this step, or held-out ones if some rank has too few. Collective."""
+        """Return equally many samples on each rank: the step's, or held-out ones if a rank has too few. Collective."""
         most = max(2, samples_at_once(MODEL_SAMPLES, batches.pixels))
         batch, held_out = batches.take(step, 0), min(most, batches.samples.test_count)
         count = int(self._everyone.allreduce(np.array([min(most, count_samples(batch))]), "min")[0])
@@ -147,7 +147,7 @@ class CouplingProbe:
         return batch
 
     def watch(self, place: int, output: Any, batch: Batch) -> None:
-        """Keep outputs of a microbatch for `try_loss`, until there are enough."""
+        """Keep a microbatch's outputs for the test of the loss in `end_step`, until there are enough samples."""
         if not self._tries_loss:
             return
         arrays, kept = flattened(output)[0], self._outputs
@@ -161,7 +161,7 @@ class CouplingProbe:
             kept.keep(place, mapped(lambda array: array.reshape(-1)[:0], output), Batch(None, batch.targets[:0]))
 
     def end_step(self, samples: int) -> None:
-        """Count a step of so many `samples`. Raise `UsageError` if it shows that the loss couples them. Collective."""
+        """Count a step of `samples` samples. Raise `UsageError` if it shows that the loss couples them. Collective."""
         if not self.is_due:
             self._steps += 1
             return
@@ -177,7 +177,10 @@ class CouplingProbe:
             )
 
     def _loss_couples(self, outputs: Pieces) -> bool:
-        """Try the loss on the same outputs on all last stages, so that no rank needs two of its own. Collective."""
+        """Return whether the loss couples samples. Collective.
+
+        All last stages test the loss on the same gathered outputs, so that no rank needs two local samples.
+        """
         replica, loss = self._replica, self._replica.objective
         whole = None if outputs.like is None else _first_samples(outputs, self._sharing, self._most)
 
@@ -204,7 +207,7 @@ class CouplingProbe:
 
 
 class LessonProbe:
-    """Tries each loss by which the model of a `replica` learns in a `StepTrainer`, on all ranks of a `world`."""
+    """A test of whether each loss that trains a `replica` in a `StepTrainer` couples samples, on all of `world`."""
 
     def __init__(self, replica: Replica, world: World):
         self._replica, self._world = replica, world
@@ -218,7 +221,7 @@ class LessonProbe:
         samples: int,
         forward: Callable[[tuple[Any, ...], Call], Any],
     ) -> str:
-        """Return an error if `loss(*arguments)` couples the `samples` of a step, and else "". Collective.
+        """Return an error text if `loss(*arguments)` couples the `samples` of a step, and else "". Collective.
 
         `forward` runs the loss as the learner does, with other arguments and another call.
         """
@@ -262,7 +265,7 @@ class LessonProbe:
         )
 
     def _places_of_rows(self, arguments: tuple[Any, ...], call: Call) -> list[int]:
-        """Return which of the flat arguments and the mask have a row for each sample. Collective.
+        """Return the indices of the flattened arguments and mask that have a row for each sample. Collective.
 
         An array outside a `Batch` that is identical on all ranks is a table, whatever its length.
         """
@@ -287,12 +290,12 @@ def _first_samples(pieces: Pieces, world: World, most: int) -> Piece | None:
 
 
 def _says_local(*code: Any) -> bool:
-    """Return whether one of these layers or functions says that it couples the samples of its own batch on purpose."""
+    """Return whether any of these layers or functions sets `local_batch`: it couples local samples on purpose."""
     return any(getattr(getattr(one, "func", one), "local_batch", getattr(one, "local_batch", False)) for one in code)
 
 
 def _custom_classes(model: Layer) -> list[str]:
-    """Return the names of the classes in a model whose layers run code of the program."""
+    """Return the class names of the layers in `model` that run custom code."""
     custom = (one for one in layers_in(model) if not is_built_in(one) or has_own_method(one))
     return list(dict.fromkeys(type(one).__name__ for one in custom))
 
@@ -302,12 +305,12 @@ def _tolerance(replica: Replica) -> float:
 
 
 def _shifted(call: Call, numbers: np.ndarray, shift: int) -> Call:
-    """Return the call of a trial's forward, for samples with these `numbers`."""
+    """Return the `Call` for a test forward of the samples with these `numbers`. `shift` changes the seed and step."""
     return call._replace(seed=call.seed ^ shift, step=call.step + shift, samples=numbers, forgetting=True)
 
 
 def _note(results: Results, name: Any, found: Any, mask: np.ndarray | None = None) -> None:
-    """Add some numbers from each row of these nested arrays to the results of this `name`, but none of the padding."""
+    """Add a subset of each row of the nested arrays `found` to `results` under `name`. Padding counts as zero."""
     arrays = [plain(one) for one in flattened(found)[0] if is_array(one) and one.ndim]
     for at, array in enumerate(arrays):
         width = math.prod(array.shape[1:])
@@ -320,7 +323,7 @@ def _note(results: Results, name: Any, found: Any, mask: np.ndarray | None = Non
 
 @contextmanager
 def _observed(own: Sequence[Layer], layers: Sequence[Layer]) -> Iterator[Results]:
-    """Rest the batch norms and dropouts among some `layers`. Yield results that get the terms of the `own` ones."""
+    """Run the batch norms and dropouts in `layers` in evaluation mode. Yield a dict of the loss terms of `own`."""
     results: Results = {}
 
     def rest(path: str, forward: Callable[..., Any], x: Any, call: Call) -> Any:

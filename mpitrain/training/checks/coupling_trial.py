@@ -1,11 +1,11 @@
-"""Try whether some code couples samples: whether its result for one sample depends on the others of the batch.
+"""Test whether code couples samples: whether its result for one sample depends on the other samples of the batch.
 
     whole    a b c d
-    alone    a   b   c   d                            if these agree with the whole, that is all
+    alone    a   b   c   d                            if these agree with the whole, the test ends
     twins    a a a a   b b b b   c c c c   d d d d    the same shapes as the whole, so the same rounding and draws
 
 Code is not judged if it cannot repeat its results, or if these depend on the samples of other ranks: it communicates.
-Code that holds an iterator is not even run, since nobody could put that back.
+Code that holds an iterator is not even run, since the state of an iterator cannot be restored.
 """
 
 import math
@@ -32,18 +32,18 @@ NOISE = 1e-9
 
 TOTAL = "total"
 Results = dict[Any, np.ndarray]
-"""Arrays with the rows of one sample after those of another. The one under `TOTAL` is a sum over the samples."""
+"""Arrays by key, with their rows ordered by sample. The array under `TOTAL` is a sum over the samples."""
 
 Compute = Callable[[np.ndarray, np.ndarray, int], Results]
-"""Takes the positions of some samples, the numbers that seed their draws, and what to add to the seed and the step."""
+"""A function of the samples' positions, the numbers that seed their random draws, and a shift of seed and step."""
 
 
 class CouplingTrial:
-    """A trial of the `code` of a program: layers and functions. It leaves their state and the `buffers` as they are.
+    """A coupling test of custom `code`: layers and functions. It leaves their state and the `buffers` unchanged.
 
     Args:
         everyone: The ranks that take part.
-        sharing: Those of them that have this rank's layers, and other samples.
+        sharing: The ranks of `everyone` that have the same layers as this rank, but other samples.
         tolerance: The relative difference that rounding may cause between batches of one size.
     """
 
@@ -55,7 +55,7 @@ class CouplingTrial:
 
     @contextmanager
     def opened(self) -> Iterator[None]:
-        """Put back at the end what the `with` block changes. Collective, since virtual ranks share their globals."""
+        """Restore the code's state and the buffers after the `with` block. Collective: virtual ranks share globals."""
         wait_for_reading()
         self._everyone.barrier()
         self._state = ProgramState(*self._code)
@@ -113,7 +113,7 @@ class CouplingTrial:
 
 
 def _part_of(twins: Results, like: Results, at: int, parts: int) -> Results:
-    """Return one of the equal `parts` of some results. Omit those that have another shape in `like`, as graphs do."""
+    """Return part `at` of `twins`, split into equal `parts`. Omit arrays with another shape in `like`, as of graphs."""
     fitting = {key: one for key, one in twins.items() if key != TOTAL and like.get(key, one).shape == one.shape}
     return {key: np.array_split(one, parts)[at] for key, one in fitting.items()}
 
@@ -129,11 +129,13 @@ def _sums_differ(whole: Results, parts: list[Results], tolerance: float) -> bool
 def _differ(
     whole: Results, parts: list[Results], tolerance: float, of_spread: float = 0.0, if_unlike: bool = False
 ) -> bool:
-    """Return whether half of the parts differ from their rows of the `whole`. A tie in one part may break otherwise.
+    """Return whether at least half of the `parts` differ from their rows of `whole`.
+
+    One part is not enough, since a tie may be broken differently there.
 
     Args:
-        tolerance: The difference that is allowed, as a share of the numbers' size.
-        of_spread: What is allowed besides, as a share of the differences between the parts' means.
+        tolerance: The allowed difference, relative to the root mean square of the values.
+        of_spread: A further allowed difference, relative to the spread of the parts' means.
         if_unlike: The answer for an array whose parts are missing, or have shapes that do not fit.
     """
     for key, array in whole.items():

@@ -1,10 +1,10 @@
-"""Say why a step or an evaluation was not finite: repeat its passes under a `NanSearch`, and agree on the first source.
+"""Explain a NaN or inf in a step or an evaluation: repeat the passes under a `NanSearch`, and agree on its source.
 
     bad data        a sample has NaN, inf, or a number so large that it overflows
-    an operation    finite numbers go into a layer or a line of the user's code, and others come out
-    a divergence    the same, but the loss has risen, or the weights have grown while it has not fallen
+    an operation    finite numbers go into a layer or a line of the user's code, and NaN or inf comes out
+    a divergence    the same, but the loss has risen, or the weights have grown while the loss has not fallen
 
-Only for a divergence a smaller learning rate is advised. The repeated passes tell the strategy nothing, and leave
+A smaller learning rate is advised only for a divergence. The repeated passes do not notify the strategy, and leave
 buffers and gradients as they were.
 """
 
@@ -34,13 +34,13 @@ from mpitrain.training.weights.learner_state import LearnerState
 from mpitrain.world import World
 
 GROWN, EXPLODED = 10, 1000
-"""Factors of growth, of the loss or of the weights. At the first an overflow is a divergence; then any fault is."""
+"""Growth factors of a divergence: of the loss or the weights for an overflow, and of the weights for any fault."""
 
 JUMPED, FIRST_STEPS = 2, 10
-"""Within so few steps, the weights have grown too fast even if only their norm has, by this factor."""
+"""Within the `FIRST_STEPS`, the weights also count as grown if their norm has grown by the factor `JUMPED`."""
 
 EARLIER_STEPS = 4
-"""The steps before a divergence whose data are searched: after a fill value, a few more may be finite."""
+"""How many steps before a divergence have their data searched: after a fill value, a few steps may still be finite."""
 
 CORRECT_IT = "correct that number, or leave it out"
 
@@ -58,14 +58,14 @@ def squared_norm(vector: Array) -> float:
 
 
 def symptom_of(loss: float, terms: Mapping[str, float]) -> str:
-    """Return what was not finite in a step with this `loss`, of which the `terms` are a part."""
+    """Describe the value that was not finite in a step: one of the `terms`, `loss` or the gradient."""
     wrong = (f"the term {name} of the loss is {value}" for name, value in terms.items() if not math.isfinite(value))
     return next(wrong, "the gradient is not finite" if math.isfinite(loss) else f"the loss is {loss}")
 
 
 @contextmanager
 def observing(observer: PassObserver, replica: Replica) -> Iterator[None]:
-    """Show an observer the passes of a replica, and its loss with the targets that count."""
+    """Let `observer` watch the passes of `replica`, and its loss with the unmasked targets, in a `with` block."""
 
     def loss(output: Any, batch: Batch, *given: Any, **options: Any) -> Any:
         observed = Observed("loss", None, (output, _targets_that_count(batch)))
@@ -82,9 +82,9 @@ def _targets_that_count(batch: Batch) -> Any:
 
 
 class Diagnosis:
-    """The search for the cause of a failed step, from 1, or of the evaluation after it if that `is_held_out`.
+    """The search for the cause of a NaN or inf in a `step`, counted from 1, or if `is_held_out` in its evaluation.
 
-    `symptom` says what was not finite, and `last_loss` is that of the last good step.
+    `symptom` names the value that was not finite, and `last_loss` is the loss of the last good step.
     """
 
     def __init__(self, learner: LearnerState, step: int, symptom: str, last_loss: float, is_held_out: bool = False):
@@ -98,7 +98,7 @@ class Diagnosis:
         self._run = learner.description
 
     def error(self, repeat: Callable[[NanSearch], Any], batches: Batches | None = None) -> Diverged:
-        """Return the error. Collective for the ranks that have seen the fault.
+        """Search for the cause, and return a `Diverged` that names it. Collective for the ranks that saw the fault.
 
         `repeat` runs the passes again; on the step's arrays in `batches`, if those are given.
         """
@@ -122,7 +122,7 @@ class Diagnosis:
         return Diverged(text, self._is_agreed)
 
     def fails_at_any_scale(self, repeat: Callable[[NanSearch], Any]) -> bool:
-        """Repeat the passes with the least scale of the loss, and return whether a gradient is still not finite.
+        """Repeat the passes with the smallest loss scale, and return whether a gradient is still not finite.
 
         If so, that scale stays, so that `error` finds no overflow first. Collective.
         """
@@ -134,7 +134,7 @@ class Diagnosis:
         return fails
 
     def _search(self, repeat: Callable[[NanSearch], Any]) -> Source | None:
-        """Repeat the passes, and return this rank's first source."""
+        """Repeat the passes, and return the first source of NaN or inf on this rank; None if there is none."""
         return self._searched(repeat).result()
 
     def _searched(self, repeat: Callable[[NanSearch], Any]) -> NanSearch:
@@ -145,7 +145,7 @@ class Diagnosis:
         return search
 
     def _has_diverged(self, overflows: bool) -> bool:
-        """Return whether the course of the training explains a fault, after `_judge_weights`."""
+        """Return whether growth of the loss or the weights explains the fault. Call `_judge_weights` first."""
         first, last = self._learner.first_loss, self._last_loss
         has_risen = last - first > (GROWN - 1) * abs(first)
         has_grown = self._growth >= GROWN or (self._step <= FIRST_STEPS and self._has_jumped)
@@ -153,7 +153,7 @@ class Diagnosis:
 
     @contextmanager
     def _state_kept(self) -> Iterator[None]:
-        """Put back what passes change. A step begins without the NaN that it has left in running statistics."""
+        """Restore buffers and gradients after the block. Before repeating a step, reset buffers that are not finite."""
         replica, strategy = self._learner.replica, self._learner.strategy
         buffers = replica.buffers.copy()
         gradients = np.array(to_host(strategy.summed())) if self._learner.learns else None
@@ -169,7 +169,7 @@ class Diagnosis:
                 assign(strategy.summed(), gradients)
 
     def _judge_weights(self) -> str:
-        """Note how much the weights have grown. Return the error's text if one of them is not finite. Collective."""
+        """Record the growth of the weights. Return the error text if a weight is not finite, else "". Collective."""
         learner = self._learner
         masters, start = learner.strategy.masters, learner.largest_at_start
         slots = learner.partition.layout.slots
@@ -213,7 +213,7 @@ class Diagnosis:
         return first_text(self._ranks, "" if are_usual(*self._ranks.allreduce(counts)) else text)
 
     def _first_of_ranks(self, source: Source | None) -> str:
-        """Return the text about the earliest source that any rank has found. Collective."""
+        """Return the error text for the earliest source of NaN or inf that any rank has found. Collective."""
         is_first = source is not None
         for number in (0,) * 5 if source is None else source.order:
             own = np.array([number if is_first else math.inf], float)
@@ -262,7 +262,7 @@ class Diagnosis:
 
 
 def _describe_data(place: DataPlace, sample: str, schema: Schema | None) -> str:
-    """Return the words for a place in the data, such as `sample 177, column 2 of its inputs`."""
+    """Describe a place in the data, such as `sample 177, column 2 of its inputs`."""
     who = f"a {sample}" if place.sample is None else f"{sample} {place.sample}"
     if place.column is None:
         return f"{who}, its {place.role}"

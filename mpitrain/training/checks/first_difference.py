@@ -1,4 +1,4 @@
-"""Explain why a mesh computes something else than one rank: compare what each call of a step gives for each sample."""
+"""Explain why a mesh and a single rank give different results: compare each call of a step, sample by sample."""
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -18,7 +18,7 @@ from mpitrain.training.weights.learner_state import LearnerState
 
 
 class SampleRow(NamedTuple):
-    """The numbers of one sample in a call's result. On split sequences or fields: the `places` along an `axis`."""
+    """One sample's values in a call's result. For split sequences or fields, also their `places` along an `axis`."""
 
     sample: int
     numbers: np.ndarray
@@ -27,7 +27,7 @@ class SampleRow(NamedTuple):
 
 
 class StepRecord(PassObserver):
-    """Takes a step of a trainer, and keeps its `rows` by their call, and its `gradients`. Collective to make."""
+    """The record of a training step: the result `rows` of each call, and the `gradients`. Creating it is collective."""
 
     def __init__(
         self, learner: LearnerState, step: Callable[[], object], gradients: Callable[[], dict[str, np.ndarray]]
@@ -68,7 +68,7 @@ class StepRecord(PassObserver):
 
 
 def _is_compared(observed: Observed) -> bool:
-    """Return whether a call means the same on any mesh. Stages do not, nor the backward of layers that ranks share."""
+    """Return whether a call is comparable across meshes. Stages are not, nor backwards of layers that ranks share."""
     if observed.method in ("", "loss"):
         return True
     layer = observed.layer
@@ -78,7 +78,7 @@ def _is_compared(observed: Observed) -> bool:
 
 
 def _differing_calls(alone: StepRecord, others: Sequence[StepRecord], tolerance: float) -> Iterator[tuple[bool, str]]:
-    """Yield the calls whose results differ from those on one rank, in their order; each with True for a backward."""
+    """Yield (is a backward, location) for each call whose results differ from those on one rank, in call order."""
     for key, rows in alone.rows.items():
         whole = {row.sample: row.numbers for row in rows}
         for row in (row for other in others for row in other.rows.get(key, ()) if row.sample in whole):
@@ -97,7 +97,7 @@ def _differ(found: np.ndarray, expected: np.ndarray, tolerance: float) -> bool:
 def explain_difference(
     alone: StepRecord, again: StepRecord, ranks: Sequence[StepRecord], sides: Mapping[str, int], tolerance: float
 ) -> str:
-    """Return where the first step of some `ranks` leaves that of one rank `alone`, which has also run `again`."""
+    """Describe where the first step on `ranks` first differs from that on one rank, run twice: `alone` and `again`."""
     for _, where in _differing_calls(alone, [again], tolerance):
         return (
             f"Even on one rank, two runs first differ in {where}. Likely cause: random numbers of a global generator, "

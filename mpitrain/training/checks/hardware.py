@@ -1,7 +1,7 @@
 """Find hardware that computes wrong numbers, by comparing hashes between ranks that must have the same bits.
 
-    replicas      what they hold: parameters, and the optimiser's state. Finds a bit that has flipped in memory.
-    cores         what they compute of one microbatch, forward and backward. Finds a core that is wrong again and again,
+    replicas      their parameters and the optimiser's state. Finds a bit that has flipped in memory.
+    cores         their results for one microbatch, forward and backward. Finds a core that is wrong again and again,
                   whose errors the sum of the gradients would spread evenly to all replicas.
 
 Only replicas with the same kernels and the same types of processors are compared. If all agree, that takes two small
@@ -48,23 +48,23 @@ from mpitrain.training.weights.learner_state import HasLearners
 from mpitrain.world import World
 
 ROW = 1023
-"""Words of 8 bytes that are summed into one before they are hashed, which is ten times as fast."""
+"""The number of 8-byte words that are summed into one before hashing, which makes hashing ten times as fast."""
 
 PREDICTIONS, MOST_SAMPLES = 256, 4
-"""The size of the microbatch that cores are compared on: about so many predictions, of at most so many samples."""
+"""The size of the microbatch that cores are compared on: about `PREDICTIONS` predictions, at most `MOST_SAMPLES`."""
 
 MOST_BLAMED = 64
-"""Ranks. If more differ at one time, the hardware is not the cause."""
+"""The most ranks that are blamed at once. If more ranks differ, the hardware is not the cause."""
 
 REPEATS = 16
 """How often a comparison of cores is repeated after a difference."""
 
 NAMED = 8
-"""The most hosts that a line names."""
+"""The most hosts that a message names."""
 
 
 class Vote(NamedTuple):
-    """What a rank says: the `group` of those that must agree with it, where it runs, and its `hashes`.
+    """A rank's `hashes`, with its host and the `group` of ranks whose hashes must be identical.
 
     Each hash comes with its place in the order of the computation. An error spoils all later ones, on other ranks, too.
     """
@@ -76,9 +76,11 @@ class Vote(NamedTuple):
 
 
 class Dissent(NamedTuple):
-    """The `ranks` of the job that differ first, and their `hostnames`. Unless they are `outvoted`, none is known to be
-    right; `voters` are the most ranks that were compared with each other there. It has come again in so many
-    `repeats`."""
+    """The `ranks` of the job whose hashes differ first, and their `hostnames`.
+
+    Unless they are `outvoted`, no rank is known to be right. `voters` is the size of the largest group that disagreed.
+    `repeats` counts the repeated comparisons in which one of these ranks differed again.
+    """
 
     ranks: list[int]
     hostnames: list[str]
@@ -111,7 +113,7 @@ def dissent_among(votes: Iterable[Vote]) -> Dissent | None:
 
 
 def hash_of(arrays: Iterable[Array], start: int = 0) -> int:
-    """Return a hash of 56 bits of some arrays and an earlier hash. Any change within one word of 8 bytes changes it."""
+    """Return a 56-bit hash of `arrays` and the earlier hash `start`. Any change within one 8-byte word changes it."""
     found = blake2b(start.to_bytes(7), digest_size=7)
     for flat in (array.reshape(-1) for array in arrays):
         for first in range(0, flat.size, BLOCK):
@@ -134,7 +136,7 @@ def _processor() -> str:
 
 
 class Hashing(Wrapper):
-    """A part of a pipeline, whose results go to `note`: with True if they are gradients."""
+    """A wrapper that passes the results of a pipeline part to `note`: with False for outputs, True for gradients."""
 
     def __init__(self, layer: Layer, note: Callable[[bool, Any], None]):
         super().__init__(layer)
@@ -152,9 +154,9 @@ class Hashing(Wrapper):
 
 
 class Comparisons:
-    """The two comparisons for the ranks of a trainer. Each is collective, and changes nothing for the next step.
+    """The comparisons of replicas and of cores for a trainer. Each is collective, and does not affect the next step.
 
-    If it `keeps_gradients`, those of the last step can still be read afterwards; that takes a copy of them.
+    With `keeps_gradients`, the last step's gradients can still be read afterwards; that takes a copy of them.
     """
 
     def __init__(self, trainer: HasLearners, keeps_gradients: bool = True):
@@ -162,7 +164,7 @@ class Comparisons:
         self.keeps_gradients = keeps_gradients
 
     def of_replicas(self) -> Dissent | None:
-        """Compare what all replicas hold alike. A shard that exists once, or a model of its own, has no peer."""
+        """Compare the state that must be identical on all replicas. Skip unique shards and per-replica models."""
         sides = self._main.partition.sides.same_state
         if self._main.mesh.size(sides) == 1 or not self._main.strategy.alike:
             return None
@@ -180,12 +182,12 @@ class Comparisons:
 
     @property
     def can_compare_cores(self) -> bool:
-        """Whether several replicas can compute one microbatch. A step of the program's own cannot be repeated."""
+        """Whether several replicas can compute the same microbatch. A custom step cannot be repeated."""
         learner = self._main
         return learner.mesh.sides["data"] > 1 and not learner.description.own_step and learner.samples.test_count > 0
 
     def of_cores(self) -> tuple[Dissent | None, bool]:
-        """Compare what all replicas compute of one microbatch. After a difference, repeat that `REPEATS` times.
+        """Compare the results of all replicas for one microbatch. After a difference, repeat that `REPEATS` times.
 
         Also return False if the program is at fault: three or more ranks have no majority; or ranks of the majority
         cannot repeat their results; or neither of two can.
@@ -216,7 +218,7 @@ class Comparisons:
 
     @cached_property
     def _batch(self) -> Batch:
-        """The first replica's microbatch: a data set may give each reader other numbers. Collective."""
+        """The first replica's microbatch, sent to all: a data set may give each reader other values. Collective."""
         learner, batches = self._main, self._main.batches
         usual = batches.global_batch // (learner.options.parts or batches.ranks * batches.microbatches)
         count = min(max(2, min(PREDICTIONS // learner.positions, MOST_SAMPLES, usual)), learner.samples.test_count)
@@ -226,7 +228,7 @@ class Comparisons:
         return nested(pickle.loads(sent.tobytes()))
 
     def _compute(self) -> dict[int, int]:
-        """Pass the microbatch forward and backward, and return the hashes of the results by their places."""
+        """Run the microbatch forward and backward. Return the results' hashes by their place in the computation."""
         learner, hashes = self._main, defaultdict[int, int](int)
         replica, stage, strategy = learner.replica, learner.partition.stage, learner.strategy
         end = 2 * stage.last + 3  # forward through all parts, the loss, back again, and the gradients of the weights
@@ -283,12 +285,12 @@ class Comparisons:
         return replica.microbatch(read, call, loss, masked=not learner.batches.fixed)._replace(finished=finished)
 
     def _kind(self) -> str:
-        """Return all that the bits of this rank's arithmetic may depend on."""
+        """Describe the instruction set, BLAS threads, processor and device, which may change the bits of results."""
         device = re.sub(r"GPU \d+", "", str(self._main.device))
         return f"{instruction_set(float64=True)} {blas_threads()} {_processor()} {device}"
 
     def _vote(self, sides: tuple[str, ...], hashes: dict[int, int]) -> Dissent | None:
-        """Compare the `hashes` of the ranks that differ only along these `sides`."""
+        """Compare the `hashes` of the ranks whose coordinates differ only in the mesh dimensions `sides`."""
         learner, world = self._main, self._main.world
         own = hash_of([np.array(sorted(hashes.items()), np.int64)])
         differ = differs(learner.mesh[sides], own)
@@ -315,13 +317,16 @@ def vote_on(world: World, kind: str, own: int) -> Dissent | None:
 
 
 def _rank_in_job(world: World) -> int:
-    """Return the number that this rank has for its launcher; of a virtual rank, that in its world."""
+    """Return the rank that the launcher gave this process; for a virtual rank or without a launcher, `world.rank`."""
     launched = environment_rank(os.environ)
     return world.rank if launched is None or world.engine == "virtual" else launched.rank
 
 
 def ask_for_restart(world: World, cause: str, ranks: Sequence[int], line: str) -> None:
-    """Blame `ranks`, and let `run` start all again. Return if it does not hear, as behind a firewall. Collective."""
+    """Report `ranks` as faulty, and wait for `run` to restart the job. Collective.
+
+    Return at once if `run` cannot be reached, as behind a firewall.
+    """
     report = f"wrong {cause} {','.join(map(str, ranks))} {line[:500]}"
     if from_rank_0(world, lambda: tell(report)):
         time.sleep(TIMES.verdict)

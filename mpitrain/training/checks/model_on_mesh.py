@@ -1,4 +1,4 @@
-"""What a mesh cannot do with a model: refusals where a result would be wrong, and warnings where it is slow."""
+"""Check a model against a mesh: errors where a result would be wrong, and warnings where training would be slow."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -18,7 +18,7 @@ from mpitrain.training.description.options import Options
 
 
 def check_model_on_mesh(model: Layer, network: Network, mesh: Mesh) -> None:
-    """Raise `UsageError` for custom code that would see only a part of what it expects."""
+    """Raise `UsageError` if the mesh would give custom code only a part of the batch or sample that it expects."""
     if mesh.sides["shard"] > 1 and 0 < network.ranks < mesh.size(("data", "shard")):
         raise UsageError(
             f"mesh {mesh}: a module holds a world of only {network.ranks} ranks, so its collectives miss samples: "
@@ -36,7 +36,7 @@ def check_model_on_mesh(model: Layer, network: Network, mesh: Mesh) -> None:
 
 @contextmanager
 def batch_norms_checked(model: Layer, strategy: Strategy, mesh: Mesh, options: Options) -> Iterator[None]:
-    """Raise `UsageError` if a replica's batch norm gets only one number a channel, which it would turn into 0.
+    """Raise `UsageError` if a replica's batch norm gets only one value per channel, which it would turn into 0.
 
     The `with` block passes one sample through the `model`. Collective.
     """

@@ -1,6 +1,6 @@
-"""Seeded inputs, and the few numbers by which a function is known: what it gives for them.
+"""Seeded inputs, and readings: a few of a function's results for these inputs, which identify the function.
 
-A checkpoint stores the form of the inputs, not any sample. So `load` can try a model without the data.
+A checkpoint stores the form of the inputs, not any sample. So `load` can test a model without the data.
 """
 
 from collections.abc import Mapping, Sequence
@@ -14,19 +14,19 @@ from mpitrain.nn.predict import pixels_in
 from mpitrain.ops.tape.traced import flattened, is_array
 
 ROWS, MOST_PIXELS = 4, 1024
-"""The samples of a seeded batch; fewer if they have more pixels or positions together."""
+"""The most samples in a seeded batch, and the most pixels or positions in all. A batch has at least one sample."""
 
 MOST_ARRAYS, MOST_NUMBERS = 8, 128
-"""A reading has so many evenly spaced numbers of each of the first arrays."""
+"""The size of a reading: up to `MOST_NUMBERS` evenly spaced values from each of the first `MOST_ARRAYS` arrays."""
 
 ROUNDING, ROUGH_ROUNDING = 5e-4, 0.1
-"""By how much of their norm two computations of the same numbers may differ; with 16 bits or TF32, by the second."""
+"""The tolerance between two computations of the same values, relative to their norm; the second for 16 bits or TF32."""
 
 HALF_ROUNDING = 0.01
-"""The same for numbers in 16 bits that have passed few layers, or the same layers on the same mesh."""
+"""The relative tolerance for 16-bit values that have passed few layers, or the same layers on the same mesh."""
 
 NUDGE, ROUGH_NUDGE = 2.0**-20, 2.0**-7
-"""A factor by which inputs are moved to see how the function magnifies rounding: a few units in their last place."""
+"""The relative change of inputs that shows how a function magnifies rounding: a few units in their last place."""
 
 RING = np.array([[0, 1, 2, 3, 4, 1, 0, 0], [1, 2, 3, 4, 0, 0, 2, 3]])
 """The edges of a seeded graph."""
@@ -41,7 +41,7 @@ def is_rough(precision: str) -> bool:
 
 
 def form_of(inputs: Any, mask: np.ndarray | None) -> InputForm:
-    """Return the form of a batch's `inputs`: an array, a tuple of arrays, or a graph."""
+    """Return the shapes, dtypes and signs of a batch's `inputs`: an array, a tuple of arrays, or a graph."""
 
     def describe(part: Any) -> Any:
         if isinstance(part, dict):
@@ -61,7 +61,7 @@ def form_of(inputs: Any, mask: np.ndarray | None) -> InputForm:
 
 
 def seeded_inputs(form: InputForm, nudge: float = 0.0) -> tuple[Any, np.ndarray | None]:
-    """Return inputs of a `form` and their mask, the same in every release. Floats are larger by the factor `nudge`.
+    """Return inputs of a `form` and their mask, identical in every release. Floats are multiplied by `1 + nudge`.
 
     Integers are 0 or 1, which any table of ids has. Floats are exact in bfloat16, and negative only if the data are.
     """
@@ -89,11 +89,11 @@ def seeded_inputs(form: InputForm, nudge: float = 0.0) -> tuple[Any, np.ndarray 
 
 
 class Reading(NamedTuple):
-    """Some `numbers` of a function's results, and the `shapes` of these.
+    """A fingerprint of a function: some `numbers` from its results, and the `shapes` of the results.
 
     Attributes:
-        rounding: By how much of their norm other numbers may differ.
-        noise: Their distance from those of a second call, by which others may differ, too.
+        rounding: The difference that rounding may cause, relative to the norm of `numbers`.
+        noise: The distance of `numbers` from those of a second call. It widens the tolerance.
         conditions: Only readings under the same conditions can be compared.
     """
 
@@ -105,7 +105,7 @@ class Reading(NamedTuple):
 
     @classmethod
     def of(cls, results: Any, nudged: Any, precision: str, conditions: str = "") -> "Reading":
-        """Return the reading of some arrays. `nudged` are those of a second call, with nudged inputs; or None."""
+        """Return the reading of `results`. `nudged` holds the results of a second call with nudged inputs, or None."""
         numbers, shapes = _sampled(results)
         again = numbers if nudged is None else _sampled(nudged)[0]
         noise = float(np.linalg.norm(numbers - again)) if numbers.shape == again.shape else 1e9
@@ -119,7 +119,7 @@ class Reading(NamedTuple):
 
     @property
     def tolerance(self) -> float:
-        """The distance up to which other numbers are those of the same function."""
+        """The largest distance from `numbers` at which another reading still counts as the same function."""
         return self.rounding * float(np.linalg.norm(self.numbers)) + 8 * self.noise + 1e-5
 
 
@@ -132,7 +132,7 @@ def _sampled(results: Any) -> tuple[np.ndarray, str]:
 
 
 def is_same(one: Sequence[Any] | None, other: Sequence[Any] | None) -> bool | None:
-    """Return whether two readings, perhaps from JSON, are of the same function. None if they cannot tell."""
+    """Return whether two readings, perhaps from JSON, are of the same function; None if they cannot be compared."""
     if one is None or other is None:
         return None
     one, other = Reading(*one), Reading(*other)

@@ -1,4 +1,4 @@
-"""Refuse a learner whose ranks would train different models, or whose bits its seed does not decide."""
+"""Refuse a learner whose ranks would train different models, or whose results are not reproducible from its seed."""
 
 import json
 import zlib
@@ -27,11 +27,11 @@ from mpitrain.training.weights.learner_state import LearnerState
 ONE_SEED = "draw its constants with one seed, as np.random.default_rng(0) does"
 
 OF_OWN_MODELS = ("lr", "clip", "schedule", "warmup_steps")
-"""The options in which replicas may differ if each has a model of its own."""
+"""The options in which replicas may differ if each trains a separate model."""
 
 
 def check_one_model(learner: LearnerState) -> None:
-    """Raise `UsageError` if the ranks differ in their options, their layers, or what these compute. Collective."""
+    """Raise `UsageError` if the ranks differ in their options, layers, model outputs or loss. Collective."""
     if learner.world.size > 1:
         _compare_descriptions(learner)
         _compare_graphs(learner)
@@ -114,7 +114,7 @@ def _compare_outputs(learner: LearnerState) -> None:
 
 
 def _suspect_hosts(learner: LearnerState, is_other: bool) -> None:
-    """Under --survive, let `run` see whether a few ranks compute otherwise because of their hosts. Collective."""
+    """Under --survive, ask `run` for a restart if a few ranks differ, as their hosts may be faulty. Collective."""
     world, attempt = learner.world, current_attempt()
     if attempt is not None and attempt.compares_cores and attempt.names_hosts and world.node_size < world.size:
         others = world.allreduce((np.arange(world.size) == world.rank) * np.int64(is_other))

@@ -1,16 +1,16 @@
-"""Try a learner's model, loss and schedule, to tell whether two ranks, or two starts of a program, have the same.
+"""Test whether two ranks, or two starts of a program, have the same model, loss and schedule, by these readings:
 
-    outputs     of the model in an evaluation, for seeded inputs
-    held out    the same for the first held-out samples, whose ids and range the seeded ones may lack
-    training    the same in training, with the terms that it adds to the loss
-    loss        and its gradient, for seeded outputs and the first held-out targets
-    rates       of a function as lr, for some steps
-    optimiser   the steps of a custom one, for seeded values and gradients
+    outputs     the model's outputs in evaluation mode, for seeded inputs
+    held out    its outputs for the first held-out samples, whose ids and range the seeded inputs may lack
+    training    its outputs in training mode, with the terms that it adds to the loss
+    loss        the loss and its gradient, for seeded outputs and the first held-out targets
+    rates       the results of a function given as lr, for some steps
+    optimiser   the steps of a custom optimiser, for seeded values and gradients
     samples     the first training samples, as seeded generators augment them
-    targets     of some training samples from all over, which a callback may label anew
+    targets     the targets of some evenly spaced training samples, which a callback may relabel
 
-Each replica computes all of it. A trial puts back what the program's code changes (nn/program_state.py). There is no
-reading of code that draws from a generator, or that refuses the seeded inputs.
+Each replica computes all readings. A trial restores the state that custom code changes (nn/program_state.py). There is
+no reading of code that draws from a generator, or that refuses the seeded inputs.
 """
 
 import json
@@ -61,23 +61,23 @@ from mpitrain.training.weights.learner_state import LearnerState
 from mpitrain.world import World
 
 HELD_OUT = 8
-"""The samples whose targets the loss is tried on, unless they are large."""
+"""The number of held-out samples on which the loss is tested, unless they are large."""
 
 SPREAD = 16
-"""The training samples whose targets are read; only two if they are large."""
+"""The number of training samples whose targets are read; only two if they are large."""
 
 PERIOD = 4093
-"""Seeded outputs repeat after so many numbers."""
+"""The number of elements after which seeded outputs repeat."""
 
 FIRST_RATES, OTHER_RATES = 48, 80
-"""A schedule is tried on its first steps, and on some that are spread over all."""
+"""The numbers of steps on which a schedule is tested: the first steps, and others spread over the whole run."""
 
 IN_PLACE_OF_ZERO = 0.125
-"""Weights often start at zero, which would hide all that comes before them."""
+"""The value that replaces zero weights in a trial. Weights often start at zero, which would hide earlier layers."""
 
 
 def has_custom_code(model: Layer) -> bool:
-    """Return whether a model has a layer of the program's own."""
+    """Return whether a model has a custom layer."""
     return not all(is_ours(type(layer)) for _, layer in descendants(model))
 
 
@@ -87,14 +87,14 @@ def code_of(loss: Loss) -> list[Any]:
 
 
 def worlds_among(objects: list[Any]) -> list[Any]:
-    """Return the worlds and the communicators of several ranks among some objects, and those of their meshes."""
+    """Return the worlds of several ranks and the communicators among `objects`, including the worlds of meshes."""
     found = [one for one in objects if isinstance(one, World) or hasattr(type(one), "Get_size")]
     found += [world for one in objects if isinstance(one, Mesh) for world in one.worlds]
     return [one for one in found if not isinstance(one, World) or one.size > 1]
 
 
 def _calls_in(world: Any) -> object:
-    """Return something that changes with each call of a world. Of any other communicator, it always changes."""
+    """Return a value that changes with each call of `world`. For any other communicator, the value always changes."""
     if (progress := getattr(world, "progress", None)) is None:
         return object()
     return progress.tally.collectives, progress.tally.begun
@@ -102,7 +102,7 @@ def _calls_in(world: Any) -> object:
 
 @contextmanager
 def apart_from_programs(world: World, *roots: Any) -> Iterator[ProgramState]:
-    """Put back at the end what the code in some `roots` can reach. Collective: virtual ranks share their globals."""
+    """Restore the state reachable from `roots` after the `with` block. Collective: virtual ranks share globals."""
     meet = world.barrier if getattr(world, "engine", "") == "virtual" else lambda: None
     wait_for_reading()
     meet()
@@ -115,11 +115,11 @@ def apart_from_programs(world: World, *roots: Any) -> Iterator[ProgramState]:
 
 
 class FirstSamples(NamedTuple):
-    """The first training samples as a `batch`, with the global generators seeded.
+    """The first training samples as a `batch`, read with the global generators seeded.
 
     Attributes:
-        generators: A checksum of the states of the samples' own generators, if they have drawn from any; else "".
-        repeats: Whether these states decide the batch. If not, the samples make generators without a seed.
+        generators: A checksum of the states of the data set's generators, if it has drawn from any; else "".
+        repeats: Whether these states determine the batch. If not, the data set makes generators without a seed.
     """
 
     batch: Batch
@@ -140,7 +140,7 @@ def first_samples(samples: Any) -> FirstSamples:
 
 
 class Catching(Wrapper):
-    """A part of a pipeline, whose forward adds an error to a list, and then has no result."""
+    """A wrapper of a pipeline part that appends an error of its forward to `errors`, and then returns no result."""
 
     def __init__(self, layer: Layer, errors: list[BaseException]):
         super().__init__(layer)
@@ -155,18 +155,18 @@ class Catching(Wrapper):
 
 
 def _checksum_of(inputs: Any) -> str:
-    """Return a checksum of a batch's inputs; of a field that is split, that of this rank's part."""
+    """Return a checksum of a batch's inputs; for a split field, only of this rank's part."""
     own = inputs.local if isinstance(inputs, Split) else inputs
     return str(zlib.crc32(pickle.dumps(own)))
 
 
 class Trial:
-    """The trials of one `learner`. All methods are collective.
+    """The trials that take readings of one `learner`: of its model, loss, schedule and data. Methods are collective.
 
     Attributes:
-        form: That of the seeded inputs.
-        communicates: Whether the model has called a world of its own in a trial. Its outputs then depend on the ranks.
-        draws: Whether some code that was tried has drawn numbers that the run's seed does not decide, or keeps state.
+        form: The form of the seeded inputs.
+        communicates: Whether the model has used a world that it holds in a trial. Its outputs then depend on the ranks.
+        draws: Whether tested code has drawn random numbers that the run's seed does not determine, or keeps state.
     """
 
     def __init__(self, learner: LearnerState):
@@ -188,7 +188,7 @@ class Trial:
         return self._read("outputs", [self._model], partial(self._outputs, training=False), conditions)
 
     def held_out(self) -> Reading | None:
-        """Return the same as `outputs` for the first held-out samples, if the model has custom code."""
+        """Return the reading of the model's outputs for the first held-out samples, if the model has custom code."""
         if not (self._learner.samples.test_count and has_custom_code(self._model)):
             return None
         batch = self._first_held_out
@@ -196,14 +196,14 @@ class Trial:
         return self._read("held out", [self._model], compute, _checksum_of(batch.inputs))
 
     def training(self) -> Reading | None:
-        """Return the reading of the model in training. Its random numbers and terms depend on how a mesh cuts it."""
+        """Return the reading of the model in training mode. Its random numbers and loss terms depend on the mesh."""
         if self._example is not None:
             return None
         conditions = f"{self._cut} {self._learner.mesh.sides['pipeline']}"
         return self._read("training", [self._model], partial(self._outputs, training=True), conditions)
 
     def has_state_outside(self) -> bool:
-        """Return whether the model's outputs depend on what its forward leaves in a global, a closure or a class."""
+        """Return whether the outputs depend on state that the model's forward leaves in a global, closure or class."""
         learner, found = self._learner, list[Any]()
         if self._example is not None:
             return False
@@ -223,14 +223,14 @@ class Trial:
         return first_rank(self._world, is_steady and not is_kept) is not None
 
     def after_forwards(self, look: Callable[[], object]) -> None:
-        """Call `look` after each of some forwards, in an evaluation and in training. Not if the model communicates."""
+        """Call `look` after each of a few forwards, in evaluation and training mode, unless the model holds a world."""
         for batch, training in product(self._batches[-2:], (False, True)):
             with self._all_put_back():
                 self._one_output(training, batch)
                 look()
 
     def comparison(self) -> Callable[[Callable[[], object]], bool] | None:
-        """Return what tells whether all outputs stay the same after a change; None if nothing can."""
+        """Return a function that tests if a change leaves all outputs identical; None if no outputs are repeatable."""
 
         def outputs(batch: Batch | None, change: Callable[[], object] = lambda: None) -> list[np.ndarray] | None:
             with self._all_put_back():
@@ -248,7 +248,7 @@ class Trial:
 
     @cached_property
     def _batches(self) -> list[Batch | None]:
-        """Some held-out and some training samples; None stands for the seeded inputs."""
+        """The test batches: None for the seeded inputs, then some held-out and some training samples."""
         learner, samples = self._learner, self._learner.samples
         if self._example is not None:
             return []
@@ -281,7 +281,7 @@ class Trial:
         return found
 
     def loss(self, targets: InputForm | None = None) -> Reading | None:
-        """Return the reading of the loss and the score. If none are held out, give the form of the `targets`."""
+        """Return the reading of the loss and the score. Without held-out samples, pass the form of the `targets`."""
         learner, loss = self._learner, self._learner.replica.objective
         if self._model is not learner.model or not (learner.samples.test_count or targets):
             return None
@@ -323,7 +323,7 @@ class Trial:
         return json.loads(first_text(self._world, own) or "null")
 
     def samples(self) -> Reading | None:
-        """Return the reading of the first training samples, on rank 0. Its conditions are their own generators."""
+        """Return rank 0's reading of the first training samples. Its conditions are the data set's generator states."""
         samples = self._learner.samples
         if self._world.rank or isinstance(samples, Stream):
             return None
@@ -335,7 +335,7 @@ class Trial:
         return reading._replace(numbers=(weights @ reading.numbers).tolist()) if found.repeats else None
 
     def targets(self) -> Reading | None:
-        """Return rank 0's checksum of some training targets, in the place of a reading's shapes. Not collective."""
+        """Return a reading whose `shapes` hold a checksum of some training targets, on rank 0 only. Not collective."""
         if self._world.rank:
             return None
         samples = self._learner.samples
@@ -347,7 +347,7 @@ class Trial:
         return Reading([], str(zlib.crc32(targets.tobytes())), 0, 0)
 
     def rates(self) -> Reading | None:
-        """Return the reading of a function as `lr`, unless it has state that cannot be put back, as in an iterator."""
+        """Return the reading of a function given as `lr`, unless its state cannot be restored, as of an iterator."""
         schedule, steps = self._learner.rate, self._learner.batches.steps
         can_try = callable(schedule) and is_restorable(reachable(schedule))
         if first_rank(self._world, not can_try) is not None or not callable(schedule):
@@ -368,7 +368,7 @@ class Trial:
 
     @contextmanager
     def without_zeros(self) -> Iterator[None]:
-        """Give the weights that are zero another value while this lasts, unless the ranks have only shards."""
+        """Replace zero weights by `IN_PLACE_OF_ZERO` in a `with` block, unless the weights are sharded or shared."""
         values = self._learner.strategy.values
         if not is_array(values) or (self._world.size > 1 and self._learner.options.weights == "shared"):
             yield
@@ -389,9 +389,9 @@ class Trial:
     def _read(
         self, name: str, roots: list[Any], compute: Callable[[], Any], conditions: str = "", precision: str = ""
     ) -> Reading | None:
-        """Return this rank's reading of what `compute` returns: results, those of a repeat, and the nudged ones.
+        """Return this rank's reading of `compute`, which returns its results, their repeat, and the nudged results.
 
-        None if this rank has no results, or if any rank fails or cannot repeat them.
+        Return None if this rank has no results, or if any rank fails or cannot repeat them.
         """
         if name in self._useless:
             return None
@@ -476,7 +476,7 @@ class Trial:
 
     @contextmanager
     def _errors_caught(self) -> Iterator[None]:
-        """Let the stages of a pipeline end their pass if the code of one fails. It sends zeros then."""
+        """Catch errors in a pipeline's stages, so that all stages end their pass. A failed stage sends zeros."""
         stage = self._learner.partition.stage
         parts = stage.parts
         stage.parts = [Catching(part, self._errors) for part in parts] if stage.world.size > 1 else parts

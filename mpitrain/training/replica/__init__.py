@@ -1,4 +1,4 @@
-"""One rank's copy of the network: its layers, the vectors they work on, and a batch's way through them."""
+"""One rank's copy of the model: its layers, the vectors that they are bound to, and the passes of a batch."""
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -53,7 +53,7 @@ from mpitrain.training.replica.terms import Terms
 
 
 class LayerBinding(NamedTuple):
-    """A layer, with the arrays and the place that it has in one replica."""
+    """A layer, with the arrays that it is bound to and its path in one replica."""
 
     layer: Layer
     values: Mapping[str, Array]
@@ -63,12 +63,12 @@ class LayerBinding(NamedTuple):
 
     @classmethod
     def of(cls, layer: Layer) -> "LayerBinding":
-        """Return what the layer is bound to now."""
+        """Return the current binding of `layer`."""
         return cls(layer, layer.values, layer.gradients, layer.running, layer.path)
 
 
 def restore(bindings: Iterable[LayerBinding]) -> None:
-    """Bind some layers again to what they had."""
+    """Bind each layer again to the arrays and the path recorded in `bindings`."""
     for layer, values, gradients, running, path in bindings:
         layer.__dict__["values"] = values
         if not (layer.gradients is gradients and layer.running is running and layer.path is path):
@@ -77,7 +77,7 @@ def restore(bindings: Iterable[LayerBinding]) -> None:
 
 @contextmanager
 def restored_after_error(models: Iterable[Any]) -> Iterator[None]:
-    """Give some models back the weights that they have now, if a `with` block fails."""
+    """Bind `models` to their current weights again if the `with` block raises an exception."""
     layers = (layer for model in models if isinstance(model, Layer) for _, layer in descendants(model))
     bindings = [LayerBinding.of(layer) for layer in layers]
     try:
@@ -88,7 +88,7 @@ def restored_after_error(models: Iterable[Any]) -> Iterator[None]:
 
 
 def placed(device: Device, inputs: Inputs, dtype: np.dtype) -> Any:
-    """A batch on the host as a network of that type takes it on the device: ids stay as they are."""
+    """Move `inputs` from the host to `device`, and cast floats to `dtype`. Integer ids keep their type."""
     if type(inputs) is np.ndarray and device.xp is np and inputs.dtype == dtype:
         return inputs
     if isinstance(inputs, Graph):
@@ -99,7 +99,7 @@ def placed(device: Device, inputs: Inputs, dtype: np.dtype) -> Any:
 
 
 def own_part(inputs: Inputs, mesh: Mesh, first: bool = False) -> Any:
-    """Return this rank's part of the sequences in some inputs, or that of the `first` rank of the sequence side."""
+    """Return this rank's part of the sequences in `inputs`; with `first`, the part of the first sequence rank."""
     size = mesh.sides["sequence"]
     if size == 1 or (length := _length(inputs)) is None:
         return inputs
@@ -119,21 +119,21 @@ def _cast(inputs: Any, dtype: np.dtype) -> Any:
 
 
 def _forgets_result(layer: Layer) -> bool:
-    """Return whether the result is known to be an array of its own that no backward needs."""
+    """Return whether the output of `layer` is known to be a fresh array that no backward needs."""
     while declaration_of(layer).joins == "chain" and layer.children():
         *_, layer = layer.children().values()
     return isinstance(layer, Linear) and is_built_in(layer) and layer.activation == "identity"
 
 
 class Forgetting(Wrapper):
-    """Runs a layer that no backward reaches, and keeps nothing of its forward."""
+    """A wrapper for a layer that no backward reaches. It keeps no context from the layer's forward."""
 
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
         return self.layer.forward(x, call._replace(forgetting=True))[0], None
 
 
 def _forgetting_below_lowest(network: Layer) -> Layer:
-    """Return the same network, in which frozen layers before the first that learns keep nothing for the backward."""
+    """Return the model with its frozen layers before the first trainable one set to keep nothing for the backward."""
     if isinstance(network, Module):
         return with_conditions(network, input_gradient=False)
     if type(network) is not Sequential or not network.is_trainable():
@@ -168,7 +168,7 @@ def _once(read: Callable[[], Batch]) -> Callable[[], Batch]:
 
 
 def has_module(network: Layer) -> bool:
-    """Return whether a network is a `Module`, or has one."""
+    """Return whether a model is a `Module`, or contains one."""
     return any(isinstance(layer, Module) for _, layer in descendants(network))
 
 
@@ -183,10 +183,10 @@ def check_outputs(shape: tuple[int, ...], counted: np.ndarray) -> None:
 
 
 class Replica:
-    """A rank's partition of the network, bound to its numbers.
+    """A rank's partition of the model, bound to its parameters, gradients and buffers.
 
-    `values` are the parameters that learn, a flat vector that a strategy keeps. `frozen` are the others.
-    `buffers` are what the layers keep, `objective` is the task's loss, and `terms` what modules add to it.
+    `values` are the trainable parameters, a flat vector that a strategy keeps. `frozen` are the other parameters.
+    `buffers` are the layers' running state, `objective` is the task's loss, and `terms` are the modules' added losses.
     """
 
     counted_length = 0  # of the padded sample on which it has counted its operations; 0 for none
@@ -213,9 +213,9 @@ class Replica:
             self.objective = replace(self.objective, class_weights=self.device.array(weights))
 
     def _unread_gradients(self) -> dict[str, Array]:
-        """Return a place for the gradient of each frozen parameter, which all layers share.
+        """Return an array for the unused gradient of each frozen parameter. All layers share the memory.
 
-        A layer that also has parameters that learn may compute all of its gradients.
+        A layer that also has trainable parameters may compute all of its gradients.
         """
         frozen = self.partition.frozen
         longest = max(span.stop - span.start for span in frozen.units.values())
@@ -224,7 +224,7 @@ class Replica:
         return {s.name: shared[starts[s.name] :][: math.prod(s.shape)].reshape(s.shape) for s in frozen.slots}
 
     def bind(self, gradients: Array, inputs: Inputs) -> None:
-        """Let the backward write to `gradients`, and count what a pass over these `inputs` costs. Collective."""
+        """Bind the layers to the weights and `gradients`, and count the operations for `inputs`. Collective."""
         frozen = self.partition.frozen
         if frozen.slots:
             rebind(
@@ -264,12 +264,12 @@ class Replica:
         return cost(part, x, self.partition.group.size, None if self.partition.ring is None else flops_beside_ring)
 
     def prepare_parts(self) -> None:
-        """Give the parts of the stage their last form, once all wrappers are in place. By default they have it."""
+        """Adapt the parts of the stage to this replica, once all wrappers are in place. By default, do nothing."""
 
     def own(self, whole: Layer, scaling: Scaling) -> None:
-        """Remember the arrays that the layers are bound to, for `resume`.
+        """Record the arrays that the layers are bound to, for `resume`.
 
-        The `predict` of the `whole` network gets this `scaling`. Those of its layers that are not in this rank's
+        The `predict` of the `whole` model gets this `scaling`. The model's layers that are not in this rank's
         partition refuse to compute from now on.
         """
         layers = {id(layer): layer for _, layer in descendants(self.model)}
@@ -293,18 +293,18 @@ class Replica:
         self.remember()
 
     def remember(self, holders: Iterable[Layer] = ()) -> None:
-        """Take what the layers are bound to now for this replica's arrays. `rebound` looks at these `holders`."""
+        """Record the layers' current arrays as this replica's bindings. `rebound` checks only the layers `holders`."""
         self._bindings = [LayerBinding.of(layer) for layer in self._layers]
         self._learning = [bound for bound in self._bindings if bound.gradients]
         shown = {id(layer): values for layer, values in self.shown}
         self._holders = [(layer, layer.values, shown.get(id(layer), layer.values)) for layer in holders]
 
     def computes_with(self, layer: Layer) -> bool:
-        """Return whether a layer of the whole network is itself in this rank's partition."""
+        """Return whether this rank's partition contains this very `layer` of the whole model, not a copy."""
         return id(layer) in self._working
 
     def check_layers(self) -> None:
-        """Raise `UsageError` if the program has given the network other layers than this replica trains."""
+        """Raise `UsageError` if the program has added, removed or replaced layers since the trainer was made."""
         for path, container, layers in self._containers:
             now = container.children().values()
             if len(now) != len(layers) or not all(map(is_, now, layers)):
@@ -314,7 +314,7 @@ class Replica:
                 )
 
     def use(self, whole: Layer, task: Task, scaling: Scaling) -> None:
-        """Take the task and the scaling of some samples, and `own` the layers of the `whole` network."""
+        """Switch to the `task` and `scaling` of other samples, and record the bindings of the `whole` model again."""
         self._take_task(task)
         self.resume()
         self.own(whole, scaling)
@@ -324,13 +324,13 @@ class Replica:
         restore(self._bindings)
 
     def show(self) -> None:
-        """Let the layers have the values that are `shown` to the program between steps."""
+        """Bind the layers to the values in `shown`, which the program sees between steps."""
         for layer, values in self.shown:
             vars(layer)["values"] = values
 
     @contextmanager
     def resumed(self) -> Iterator[None]:
-        """Do as `resume` for a `with` block. Afterwards the layers have what they had before."""
+        """Bind the layers to this replica's arrays in a `with` block, and restore their earlier bindings afterwards."""
         bindings = [LayerBinding.of(layer) for layer in self._layers]
         self.resume()
         try:
@@ -356,7 +356,10 @@ class Replica:
             )
 
     def flops(self, part: int, back: bool) -> float:
-        """Of a sample's way through a part of the stage; or of its gradient's way back, where weights are put off."""
+        """Return a sample's operations in a `part` of the stage: forward, or if `back` for the input gradient alone.
+
+        `back` is for schedules that compute the gradients of the weights later.
+        """
         return self.input_flops[part] if back else self.costs[part].forward
 
     def loss(
@@ -410,15 +413,15 @@ class Replica:
             raise UsageError(f"the last layer does not fit the data: {error}") from error
 
     def judged(self, output: Any, batch: Batch, call: Call, whole: bool) -> tuple[Any, Batch, Call]:
-        """Return what this rank's metrics get of a forward: by default all. Some metric may need `whole` fields."""
+        """Return the output, batch and call for the metrics, by default unchanged. `whole` asks for whole fields."""
         return output, batch, call
 
     def gathered(self, output: Any) -> Any:
-        """Return an output with whole fields. Collective for space ranks."""
+        """Return `output` with its split fields gathered from all slabs. Collective for space ranks."""
         return output
 
     def check_labels(self, batch: Batch, classes: int) -> None:
-        """Raise `UsageError` if a batch on the host has a label that is no class: a device's kernel cannot do that."""
+        """Raise `UsageError` if a batch on the host has a label that is not a class: a GPU kernel cannot raise."""
         labels, loss = batch.targets, self.objective
         if self.device.on_host or not loss.takes_labels or namespace(labels) is not np:
             return
@@ -433,7 +436,7 @@ class Replica:
         return mapped(lambda array: None if array is None else self.device.array(array), unpacked_targets(targets))
 
     def _loss_of_rows(self, output: Any, targets: np.ndarray, counted: np.ndarray, scale: float) -> Scored:
-        """Give any loss only the predictions that count, one in each row. The others get a gradient of zero."""
+        """Compute the loss of only the `counted` predictions, one in each row. The others get a gradient of zero."""
         outputs, nested = flattened(output)
         for one in outputs:
             check_outputs(one.shape, counted)
@@ -454,7 +457,7 @@ class Replica:
         return output if positions is None else mapped(partial(_joined, positions), output)
 
     def place(self, inputs: Inputs) -> Any:
-        """A batch on the host as the network takes it."""
+        """Move `inputs` from the host to this replica's device, and cast floats to the model's dtype."""
         return placed(self.device, inputs, self.values.dtype)
 
     def microbatch(
@@ -468,16 +471,16 @@ class Replica:
         finished: Callable[[float, str], None] | None = None,
         accumulate: bool = False,
     ) -> Microbatch:
-        """Make a pass of a batch, for the stage to run. Collective for the ranks that share layers.
+        """Build the `Microbatch` by which the stage runs a batch. Collective for the ranks that share layers.
 
         Args:
-            read: Returns the batch. It is called at most once, when this rank first needs it.
+            read: Returns the batch. It is called at most once, when this rank first needs the batch.
             call: Names the samples. The batch's mask and this rank's positions are added to it.
             finish: Gets the model's output, this rank's part of the batch, and the complete call.
             computed: Is called with the operations of each part of the pass.
             masked: Whether the batch may have a padding mask that the `call` lacks.
-            targets: Whether it has targets.
-            finished: Is called with its `work` and each unit that the backward has passed.
+            targets: Whether the batch has targets.
+            finished: Is called with the batch's `work` and each unit that the backward has passed.
             accumulate: Whether the backward adds to the gradients.
         """
         assert call.samples is not None
@@ -505,9 +508,9 @@ class Replica:
     def own_positions(
         self, read: Callable[[], Batch], computed: Callable[[float], None], targets: bool = True
     ) -> tuple[Positions | None, Callable[[], Batch]]:
-        """Return this rank's positions in the batch that `read` gives, and a function that gives its part of it.
+        """Return this rank's positions in the batch from `read`, and a function that returns its part of the batch.
 
-        `computed` is told the operations of ring attention. Without sequence ranks, nothing is read or cut.
+        `computed` is called with the operations of ring attention. Without sequence ranks, nothing is read or split.
         """
         if (ring := self.partition.ring) is None:
             return None, read
@@ -547,9 +550,9 @@ class Replica:
         stage.parts = parts
 
     def skip_unused(self, whole: Layer, is_padded: bool) -> None:
-        """Let the stage skip what the loss does not read: the padding, and logits without a label.
+        """Let the stage skip results that the loss does not read: the padding, and logits without a label.
 
-        `whole` is the network before it was cut, and `is_padded` says whether batches have masks.
+        `whole` is the model before it was partitioned, and `is_padded` says whether batches have masks.
         """
         partition, stage = self.partition, self.partition.stage
         self._complete_parts = stage.parts
@@ -567,7 +570,7 @@ class Replica:
         self.skips_unused = bool(paths) or defers
 
     def _deferring(self, last: Any, whole: Any, name: str) -> Layer:
-        """Return the `last` part of the `whole` network, with a `DeferredHead` for the layer of this `name`."""
+        """Return the `last` part of the `whole` model, with a `DeferredHead` for the layer of this `name`."""
         names, stage, group = list(last.layers), self.partition.stage, self.partition.group
         before, caps = names[: names.index(name)], names[names.index(name) + 1 :]
 
@@ -594,12 +597,12 @@ class Replica:
             stage.parts = parts
 
     def supervise(self, **conditions: Any) -> None:
-        """Give all modules of the network these fields of their `Conditions`."""
+        """Set these fields in the `Conditions` of every module in this rank's stage."""
         stage = self.partition.stage
         stage.parts = [all_with_conditions(part, **conditions) for part in stage.parts]
 
     def recompute(self) -> None:
-        """Each block keeps its input alone: before its backward comes its forward, once more."""
+        """Turn on activation checkpointing: each block keeps only its input, and runs again in the backward."""
         stage = self.partition.stage
         for number, (part, found) in enumerate(zip(stage.parts, self.costs, strict=True)):
             again = {path: found.within(path) for path in recomputed_blocks(part)}

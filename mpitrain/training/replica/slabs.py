@@ -24,7 +24,7 @@ from mpitrain.training.replica import Replica, placed
 
 
 class SlabReplica(Replica):
-    """A `Replica` on one of the space ranks."""
+    """A `Replica` on a space rank, which holds one slab of each field."""
 
     @property
     def slabs(self) -> Slabs:
@@ -34,7 +34,7 @@ class SlabReplica(Replica):
 
     @property
     def target_length(self) -> int | None:
-        """The length of the whole axis, if batches have only this rank's slab of the targets."""
+        """The length of the targets' split axis over all slabs; None unless batches have only this rank's slab."""
         return self.slab.length if self.slab is not None and self.slab.cuts_targets else None
 
     def place(self, inputs: Inputs) -> Any:
@@ -49,7 +49,7 @@ class SlabReplica(Replica):
         return None
 
     def _cost(self, part: Layer, x: Any) -> Cost:
-        """Count only the code of modules. Layers count their operations as they run, between their messages."""
+        """Count only the operations in the code of modules. Layers count theirs as they run, between their messages."""
         return cost(on_slabs(part, self.slabs), x, flops_of=lambda *layer: (0.0, 0.0, 0.0))
 
     def prepare_parts(self) -> None:
@@ -58,7 +58,7 @@ class SlabReplica(Replica):
         stage.parts = [on_slabs(part, self.slabs) for part in stage.parts]
 
     def skip_unused(self, whole: Layer, is_padded: bool) -> None:
-        """Skip nothing: no slab has padding, and a loss needs no chunks of it."""
+        """Skip no computation: slabs have no padding, and the loss need not split a slab into chunks."""
 
     def own_positions(
         self, read: Callable[[], Batch], computed: Callable[[float], None], targets: bool = True
@@ -91,7 +91,7 @@ class SlabReplica(Replica):
         return Scored(scored.loss_sum / size, scored.score_sum / size, mapped(own_part, scored.gradient, local=False))
 
     def judged(self, output: Any, batch: Batch, call: Call, whole: bool) -> tuple[Any, Batch, Call]:
-        """Return this rank's slab. Where that does not do, the first rank gets all, and the others no samples."""
+        """Return this rank's slab for the metrics. If a slab will not do, the first rank gets all, the others none."""
         if not whole and (own := self._by_position(output, batch)) is not None:
             inputs = mapped(local_part, split_fields(batch.inputs, self.slabs), local=False)
             return own[0], own[1]._replace(inputs=inputs), call._replace(positions=SlabPositions(output))
@@ -121,7 +121,7 @@ class SlabReplica(Replica):
         return tuple(self._split(batch.targets).shape)
 
     def _split_mask(self, batch: Batch) -> Any:
-        """Return the mask of the targets as `_split` does. Collective: a slab in which all count may have none."""
+        """Return the target mask, split like the targets. Collective: a slab with no masked target may lack a mask."""
         counted = batch.target_mask
         if self.target_length is None:
             return counted

@@ -23,7 +23,7 @@ Summands = list[tuple[str, Any]]
 
 
 class Terms:
-    """What the modules of one rank have added to the loss since `begin`. Without modules it never communicates."""
+    """The loss terms that one rank's modules have added since `begin`. Without modules it never communicates."""
 
     def __init__(self) -> None:
         self.has_modules = False  # in any stage of the network
@@ -36,7 +36,7 @@ class Terms:
         self.summands, self.have_none = [], None
 
     def log(self, name: str, total: Any) -> None:
-        """Take the sum of a term over some samples; see `Conditions.log`."""
+        """Record `total`, the sum of the loss term `name` over some samples; see `Conditions.log`."""
         if not isinstance(name, str) or not name:
             raise UsageError(f"add_loss({name!r:.40}, ...): expected a name first, as in add_loss('kl', term)")
         self.summands.append((name, total if self.repeats == 1 else total / self.repeats))
@@ -60,11 +60,11 @@ class Terms:
 
 
 UNIT, DIGITS = 1 << 1074, 67
-"""Any float times `UNIT` is a whole number, and a sum of such fits into so many digits of 32 bits."""
+"""The format of exact sums: a finite float times `UNIT` is an integer, and their sum fits in `DIGITS` 32-bit digits."""
 
 
 def sums_by_name(world: World, summands: Iterable[tuple[str, Any]]) -> dict[str, float]:
-    """Return the sum of each name over all ranks, sorted by name. Collective."""
+    """Return the sum of the `summands` of each name over all ranks, sorted by name. Collective."""
     numbers = defaultdict[str, list[float]](list)
     for name, number in summands:
         numbers[name].append(float(number))

@@ -1,12 +1,12 @@
-"""Losses that couple samples, such as InfoNCE: give them the whole batch.
+"""Give the whole batch to a loss that couples samples, such as InfoNCE.
 
     forward     rank 0  a b      rank 1  c       each keeps its outputs and targets, piece by piece
     gather      a b c            a b c           in the order of the global batch
     loss        da db dc         da db dc        the same on each rank
     backward    da db            dc
 
-So one gather is all that travels. If a rank has several microbatches, their backward cannot wait for the last forward.
-Then all go forward once more before, and keep nothing (GradCache; Gao et al. 2021).
+One gather is the only communication. If a rank has several microbatches, their backward cannot wait for the last
+forward. So all of them first run an extra forward that keeps no activations (GradCache; Gao et al. 2021).
 """
 
 from collections.abc import Mapping
@@ -27,7 +27,7 @@ from mpitrain.world import World
 
 
 class Piece(NamedTuple):
-    """What a loss needs of some samples, on the host: the outputs, flat and in float32 at least, and the targets."""
+    """The inputs of a loss for some samples, on the host: flattened outputs, in float32 at least, and targets."""
 
     outputs: list[np.ndarray]
     targets: np.ndarray
@@ -49,12 +49,12 @@ class Piece(NamedTuple):
         return Batch(np.empty((self.samples, 0)), self.targets, None, self.counted)
 
     def rows(self, part: slice | np.ndarray) -> "Piece":
-        """Return a copy of some samples."""
+        """Return a copy of the samples that `part` selects."""
         return Piece(*mapped(lambda array: None if array is None else array[part].copy(), tuple(self)))
 
 
 class Pieces:
-    """This rank's pieces of a batch, by their places in it. Only the last stage of a pipeline has any."""
+    """This rank's outputs and targets of a batch, a `Piece` for each position. Only a pipeline's last stage has any."""
 
     def __init__(self) -> None:
         self.own: dict[int, Piece] = {}
@@ -62,7 +62,7 @@ class Pieces:
         self._type: Any = None  # of the targets
 
     def keep(self, place: int, output: Any, batch: Batch, most: int | None = None) -> Scored:
-        """Keep a copy of a microbatch's output and targets, or of the first `most`. Return a loss of nothing."""
+        """Keep a copy of a microbatch's output and targets, or of its first `most` samples. Return a zero loss."""
         arrays = flattened(output)[0]
         if any(array.shape[:1] != batch.targets.shape[:1] for array in arrays):
             shapes = ", ".join(str(array.shape) for array in arrays)
@@ -75,7 +75,7 @@ class Pieces:
         return Scored(0.0, 0.0, None)
 
     def gathered(self, world: World) -> dict[int, Piece]:
-        """Return the pieces of all ranks, in the order of their places. Collective."""
+        """Return the pieces of all ranks, ordered by their position in the batch. Collective."""
         pieces = self.own
         if world.size > 1:
             arrays: dict[str, np.ndarray] = {}
@@ -98,7 +98,7 @@ class Pieces:
         return Piece(outputs, arrays[f"{place} targets"].view(self._type)[..., 0], arrays.get(f"{place} counted"))
 
     def placed(self, arrays: list[Any], dtype: Any = None) -> Any:
-        """Return flat outputs, or their gradients, as the network has them; or with floats of another `dtype`."""
+        """Give flattened outputs or gradients the model's nesting, device and types. `dtype` overrides float types."""
         likes, nested = flattened(self.like)
 
         def place(array: Array, like: Array) -> Array:
@@ -109,7 +109,7 @@ class Pieces:
 
 
 def joined(pieces: list[Piece]) -> Piece:
-    """Return one piece with the samples of all. Raise `UsageError` if their shapes differ."""
+    """Concatenate `pieces` into one piece. Raise `UsageError` if the shapes of their samples differ."""
     first = pieces[0]
     for other in pieces:
         if other.shapes != first.shapes:
@@ -135,7 +135,7 @@ class WholeBatchLoss(Pieces):
         self._shares: dict[int, Scored] | None = None
 
     def compute(self) -> None:
-        """Compute the loss, once all own pieces are kept. Collective for the last stages."""
+        """Compute the loss of the whole batch, once all local pieces are kept. Collective for the last stages."""
         self._shares = {}
         if self.like is None or not (pieces := self.gathered(self._world)):
             return
@@ -150,7 +150,7 @@ class WholeBatchLoss(Pieces):
         self.own = {}
 
     def share(self, place: int, output: Any, batch: Batch) -> Scored:
-        """Return the gradient of a microbatch; the first of the batch also has the sums of all.
+        """Return a microbatch's gradient. The batch's first microbatch also gets the loss and score sums of the batch.
 
         Unless `compute` has been called, this is the rank's only microbatch, and the call is collective.
         """
