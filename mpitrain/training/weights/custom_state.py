@@ -1,7 +1,7 @@
-"""How a checkpoint has what a custom optimiser or strategy keeps in its attributes (parallel/undeclared_state.py).
+"""Save and load the attributes of a custom optimiser or strategy in a checkpoint (parallel/undeclared_state.py).
 
-attributes.Lookahead.slow/fc1.weight     a vector, as those of the strategy
-attributes.first, attributes.each        all else that has changed (store/rank_states.py)
+attributes.Lookahead.slow/fc1.weight     a vector, stored like the strategy's vectors
+attributes.first, attributes.each        all other changed attributes (store/rank_states.py)
 """
 
 import json
@@ -19,10 +19,10 @@ from mpitrain.training.store.saved_state import SavedState
 from mpitrain.training.weights.learner_state import LearnerState
 
 ATTRIBUTES = "attributes"
-"""How all these keys begin."""
+"""The prefix of the checkpoint keys for the attributes of a custom optimiser or strategy."""
 
 LAYOUT = "layout"
-"""The entry that has the `_division`, and for each custom object the number of its holders."""
+"""The name of the entry that stores `_division`, and the number of attribute holders in each custom object."""
 
 
 def _kept_by(learner: LearnerState) -> list[CustomAttributes]:
@@ -30,18 +30,18 @@ def _kept_by(learner: LearnerState) -> list[CustomAttributes]:
 
 
 def sides_within(learner: LearnerState) -> list[str]:
-    """Return the sides along which ranks belong to one replica."""
+    """Return the mesh dimensions along which ranks belong to the same replica."""
     return [side for side in SIDES if side not in learner.partition.sides.same_state]
 
 
 def _division(learner: LearnerState) -> list[int]:
-    """Return numbers that are the same only for meshes whose ranks divide the masters alike."""
+    """Return numbers that are equal for two meshes only if both divide the master weights identically."""
     strategy, within = learner.strategy, [learner.mesh.sides[side] for side in sides_within(learner)]
     return [*within, 1 if strategy.part is None else strategy.world.size]
 
 
 def custom_vectors(learner: LearnerState) -> tuple[dict[str, Array], dict[str, Array]]:
-    """Return the vectors that are the same in all replicas, and those that may differ, by their keys. Collective."""
+    """Return two dicts of custom vectors by key: identical in all replicas, and possibly different. Collective."""
     common, own, masters = dict[str, Array](), dict[str, Array](), learner.strategy.masters
     has_one_optimiser = learner.strategy.alike or learner.strategy._shares_optimiser
     for kept in _kept_by(learner):
@@ -56,14 +56,14 @@ def custom_vectors(learner: LearnerState) -> tuple[dict[str, Array], dict[str, A
 
 
 def load_custom_vectors(learner: LearnerState, found: Mapping[str, Array]) -> None:
-    """Give the optimiser and the strategy their vectors among those that were `found` in a checkpoint."""
+    """Restore the vectors of a custom optimiser and strategy from the arrays `found` in a checkpoint."""
     for kept in _kept_by(learner):
         prefix = f"{ATTRIBUTES}.{kept.name}."
         kept.set_vectors({unquote(key[len(prefix) :]): one for key, one in found.items() if key.startswith(prefix)})
 
 
 def custom_state(learner: LearnerState) -> dict[str, Any]:
-    """Return this rank's share of all that is no vector. Collective."""
+    """Return this rank's checkpoint entries for the custom attributes that are not vectors. Collective."""
     if not (every := _kept_by(learner)):
         return {}
     changes = agreed(learner.world, lambda: {kept.name: kept.changes() for kept in every})
@@ -74,7 +74,7 @@ def custom_state(learner: LearnerState) -> dict[str, Any]:
 
 
 def load_custom_state(learner: LearnerState, saved: SavedState) -> None:
-    """Restore what `custom_state` has `saved`. On another mesh, all replicas get the first one's. Collective."""
+    """Restore the entries of `custom_state`. On another mesh, all replicas get the first replica's. Collective."""
     if not (every := _kept_by(learner)):
         return
     entries = dict(read_by_rank(learner.mesh, ATTRIBUTES, saved, {}, sides_within(learner)).entries)

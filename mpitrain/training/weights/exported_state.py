@@ -1,12 +1,12 @@
-"""Which of the attributes that a training changes belong in a file of weights. The others may be samples.
+"""Choose which changing attributes of custom layers go into a weights file. The others may hold samples.
 
-A file gets the first of these that gives the outputs of the whole attribute, whatever numbers stand in the rest:
+A file gets the first of these parts that gives the same outputs as the whole attribute, for any numbers in the rest:
 
-    declared    the arrays that the program has made, as far as they keep their shapes; and its numbers and words
-    steady      all but the arrays whose shapes follow those of a batch
+    declared    the arrays that the program created, if they keep their shapes; and its numbers and short strings
+    steady      everything except the arrays whose shapes depend on the batch
     the whole
 
-If no trial can tell, it gets single numbers, and says that it lacks any other rest; see nn/state_in_weights.py.
+If no trial can decide, the file gets single numbers, and records that the rest is missing; see nn/state_in_weights.py.
 """
 
 import json
@@ -25,14 +25,14 @@ from mpitrain.world import World
 DECLARED, STEADY, WHOLE, IN_DOUBT = range(4)
 
 SPOILT = (-1e4, 1e4)
-"""What stands for the numbers that a file lacks. Each comparison with one of these turns out otherwise."""
+"""Test values for the numbers that a file omits. One of the two flips the result of any ordinary comparison."""
 
 LONGEST_WORD = 32
-"""The most characters of a text that counts as a setting, such as the name of a phase."""
+"""The maximum length of a string that counts as a setting, such as the name of a phase."""
 
 
 class Forwards(Protocol):
-    """The trials that this needs; see trial.py."""
+    """The trial forward passes that `NeededAttributes` runs; see checks/trial.py."""
 
     def after_forwards(self, look: Callable[[], object]) -> None: ...
 
@@ -40,7 +40,10 @@ class Forwards(Protocol):
 
 
 class NeededAttributes:
-    """Knows attributes by keys such as `block/mean`. `made` returns what the program had made of one, if anything."""
+    """The parts of changing attributes that a model's outputs need, by keys such as `block/mean`.
+
+    `made` returns an attribute's value before any training, or None if it did not exist.
+    """
 
     def __init__(self, made: Callable[[str], Encoded | None]):
         self._made = made
@@ -48,7 +51,7 @@ class NeededAttributes:
         self._levels: dict[str, int] = {}
 
     def sorted_out(self, stored: Mapping[str, Stored]) -> dict[str, Stored]:
-        """Return attributes with what the last trial has found. Those that it has not seen are whole."""
+        """Mark the part of each attribute that a file gets, as the last trial found. Untested ones stay whole."""
         found = dict(stored)
         for key in _changing(stored):
             level, whole = self._levels.get(key, WHOLE), stored[key].value.tree
@@ -71,7 +74,7 @@ class NeededAttributes:
         make_trial: Callable[[], Forwards],
         xp: ModuleType,
     ) -> None:
-        """Find out what the outputs need. This rank computes with the `working` watches, by path. Collective."""
+        """Find the attribute parts that the outputs need. `working` has this rank's watches by path. Collective."""
         keys, trial = [key for key in _changing(stored) if self._levels.get(key) != WHOLE], cache(make_trial)
         places = ((key, *key.rpartition("/")[::2]) for key in keys)
         own = {key: (working[path], name) for key, path, name in places if path in working}
@@ -109,7 +112,7 @@ class NeededAttributes:
     def _change(
         self, own: Mapping[str, tuple[Attributes, str]], levels: Mapping[str, int], number: float | None, xp: ModuleType
     ) -> None:
-        """Give attributes what a new model would get from a file; or put a `number` into all that the file lacks."""
+        """Set attributes as a new model would load them from a file, or write `number` into the omitted parts."""
         for key in (key for key, level in levels.items() if key in own and level != WHOLE):
             watch, name = own[key]
             now, value, decoder = watch.whole(name), watch.space[name], Decoder(watch.package, xp, in_place=False)
@@ -131,7 +134,7 @@ def _changing(stored: Mapping[str, Stored]) -> list[str]:
 
 
 def declared(tree: Any, made: Any) -> Any:
-    """Return a tree with `OWN` in the place of all that the program has not `made`. Numbers may have changed."""
+    """Return `tree` with `OWN` for each part that the original tree, `made`, lacks. Numbers may have changed."""
     if _shape(tree) is not None:
         return tree if _shape(tree) == _shape(made) else OWN
     if tree is None or (isinstance(tree, str) and len(tree) <= LONGEST_WORD):
@@ -153,7 +156,7 @@ def declared(tree: Any, made: Any) -> Any:
 
 
 def _parts(tree: Any) -> dict[tuple[str, Any], Any]:
-    """Return the trees of the attributes and the items in a tree, by their places."""
+    """Return the subtrees of a tree's attributes and items, keyed by their positions."""
     if not isinstance(tree, dict):
         return {}
     items = tree.get("items", ())
@@ -163,14 +166,14 @@ def _parts(tree: Any) -> dict[tuple[str, Any], Any]:
 
 
 def _with_parts(tree: Any, parts: Mapping[tuple[str, Any], Any]) -> Any:
-    """Return a tree with other `_parts`."""
+    """Return a copy of `tree` whose subtrees are replaced by `parts`, in the format of `_parts`."""
     items = [[json.loads(at), one] if type(at) is str else one for (kind, at), one in parts.items() if kind == "items"]
     found = {"items": items, "attributes": {at: one for (kind, at), one in parts.items() if kind == "attributes"}}
     return {key: found.get(key, one) for key, one in tree.items()}
 
 
 def _mapped(tree: Any, change: Callable[[Any], Any]) -> Any:
-    """Return a tree with a `change` of each leaf."""
+    """Return a copy of `tree` with `change` applied to each leaf."""
     parts = _parts(tree)
     return _with_parts(tree, {at: _mapped(one, change) for at, one in parts.items()}) if parts else change(tree)
 
@@ -180,7 +183,7 @@ def _leaves(tree: Any) -> Iterator[Any]:
 
 
 def _spoilt(tree: Any, kept: Any, number: float) -> Any:
-    """Return a tree with a `number` for each plain one that is not in its `kept` part."""
+    """Return a copy of `tree` in which `number` replaces each Python number outside the `kept` part."""
     if parts := _parts(tree):
         of_kept = _parts(kept)
         return _with_parts(tree, {at: _spoilt(one, of_kept.get(at, OWN), number) for at, one in parts.items()})
@@ -188,7 +191,7 @@ def _spoilt(tree: Any, kept: Any, number: float) -> Any:
 
 
 def _filled(array: np.ndarray, number: float) -> np.ndarray:
-    """Return an array like another, which is full of a `number`, or of the nearest that its type has."""
+    """Return an array like `array`, filled with `number` or with the nearest value of its dtype."""
     if array.dtype.kind in "iu":
         return np.full_like(array, np.clip(number, np.iinfo(array.dtype).min, np.iinfo(array.dtype).max))
     return np.full_like(array, number > 0 if array.dtype == bool else number)

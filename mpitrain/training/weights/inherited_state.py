@@ -1,7 +1,7 @@
-"""Give a new trainer one version of what an earlier one has left on the `self` of custom layers.
+"""Merge the attributes that an earlier trainer left on custom layers, so that all ranks of a new trainer agree.
 
-Each rank has trained with its own attributes, and in a pipeline only with those of its stage. As in an evaluation
-(layer_state.py), the mean of arrays of floats counts, and the first rank's of anything else.
+Each rank has trained with local attributes, and in a pipeline only with the attributes of its stage. As in an
+evaluation (layer_state.py), float arrays are averaged, and all other values come from the first rank.
 """
 
 import numpy as np
@@ -43,7 +43,7 @@ def join_attributes(world: World, model: Layer) -> None:
 
 
 def _mean(world: World, first: Encoded, own: Encoded | None) -> Encoded:
-    """Return the value of the `first` rank, with floats averaged over the ranks that have their `own`. Collective."""
+    """Return the `first` rank's value, with floats averaged over the ranks whose `own` is not None. Collective."""
     if first_rank(world, own is not None and own.outline() != first.outline()) is not None:
         return first
     return mean_of(world, first, own or first, int(world.allreduce(np.array([int(own is not None)]))[0]))

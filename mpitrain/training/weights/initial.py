@@ -1,4 +1,4 @@
-"""The weights that a trainer starts from: given ones, those of a run or a file, or those that the model has."""
+"""A trainer's initial weights: given as arrays, read from a run or a file, or taken from the model."""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -36,7 +36,7 @@ Initial = Mapping[str, Array] | str | PathLike[str] | None
 
 
 class Without(Mapping[str, Array]):
-    """The `arrays` without some `names`. An array is read only when it is asked for."""
+    """A view of the mapping `arrays` that hides the given `names`. An array is read only on access."""
 
     def __init__(self, arrays: Mapping[str, Array], names: Collection[str]):
         self._arrays, self._names = arrays, dict.fromkeys(name for name in arrays if name not in names)
@@ -64,14 +64,14 @@ def start_of(
     samples: Any,
     matches: bool = True,
 ) -> Start:
-    """Return what the network starts from, unless `initial` says so already. Its tables of tokens may grow. Collective.
+    """Return the model's `Start`, or `initial` if that is one. The model's token tables may grow. Collective.
 
-    If it `matches`, the weights of a run are matched to the samples; see matching.py. That needs a network which takes
-    the inputs and predicts the targets. Else they must fit as they are.
+    If `matches` is true, the weights of a run are matched to the samples; see matching.py. That needs a model which
+    takes the inputs and predicts the targets. Otherwise the weights must fit unchanged.
 
     Raises:
-        UsageError: The `initial` weights cannot be read, or do not fit the network. Or the ranks' models differ. Or
-            their run has trained on samples that are now held out.
+        UsageError: The `initial` weights cannot be read, or do not fit the model. Or the ranks' models differ. Or
+            the weights were trained on samples that are now held out.
     """
     if isinstance(initial, Start):
         return initial
@@ -93,7 +93,7 @@ def start_of(
 
 
 def _split_of_run(model: Layer, initial: Initial) -> Mapping[str, Any]:
-    """Return what the run that gives the first weights has stored of its samples; nothing if they are of no run."""
+    """Return the data split stored by the run that trained the initial weights; empty if there is no such run."""
     if initial is None:
         return next(filter(None, (notes_on(layer).split for _, layer in descendants(model))), {})
     if not isinstance(initial, str | PathLike):
@@ -105,7 +105,7 @@ def _split_of_run(model: Layer, initial: Initial) -> Mapping[str, Any]:
 
 
 def _drawn(model: Layer, reinitialise: str | Sequence[str]) -> set[str]:
-    """Return the parameters that the patterns name, and the buffers of their layers."""
+    """Return the names of the parameters that match `reinitialise`, and of the buffers of their layers."""
     drawn = set(select(model, reinitialise, "reinitialise") if reinitialise else ())
     layers = {name.rpartition(".")[0] for name in drawn}
     return drawn | {buffer.name for buffer in model.buffers() if buffer.name.rpartition(".")[0] in layers}
@@ -119,7 +119,7 @@ def _own_start(
     samples: Any,
     matches: bool,
 ) -> Start:
-    """Return the start from the `initial` weights, or else from the model's `own`."""
+    """Build this rank's `Start` from the `initial` weights or, if these are None, from the model's weights, `own`."""
     weights, before = (own, schema_of_weights(model)) if initial is None else _read(initial)
     if initial is not None:
         take_shapes(model, weights)
@@ -147,7 +147,7 @@ def _own_start(
 
 
 def describe_start(start: Start) -> None:
-    """Log what the user should know of the starting weights."""
+    """Log the notes and warnings about the initial weights."""
     for note in start.notes:
         logger.info("%s", note)
     for warning in start.warnings:
@@ -155,7 +155,7 @@ def describe_start(start: Start) -> None:
 
 
 def _read(initial: Initial) -> tuple[Mapping[str, Array], Schema | None]:
-    """Return weights, and the schema of the data that they were trained on if they are of a run or its export."""
+    """Return the `initial` weights, and the schema of their training data if they come from a run or its export."""
     if not isinstance(initial, str | PathLike):
         return initial or {}, None
     path = Path(initial)
@@ -175,12 +175,12 @@ def _read(initial: Initial) -> tuple[Mapping[str, Array], Schema | None]:
 
 
 def schema_of_run(checkpoint: Checkpoint, form: Form | None) -> Schema:
-    """Return what is known of the data of a stored run."""
+    """Return the schema of a stored run's data, completed from `form`."""
     return schema_of_data(read_schema(checkpoint), form)
 
 
 def schema_of_data(schema: Schema | None, form: Form | None) -> Schema:
-    """Return what is known of some data: their `schema`, or as much as their `form` says."""
+    """Return `schema` with the normalisation of `form`, if any. Without a schema, build one from `form`."""
     if schema is None:
         return Schema(kind="features") if form is None else Schema.of_form(form)
     return replace(schema, mean=form.mean, deviation=form.deviation) if form is not None and form.mean else schema

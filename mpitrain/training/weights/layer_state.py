@@ -1,13 +1,13 @@
-"""The attributes of a model's custom layers during a training: which have changed, and what the ranks make of them.
+"""Track the attributes of custom layers during training: find the changed ones, and merge them across ranks.
 
-Each rank trains with its own. As with buffers, an evaluation and the stored weights have what is *common* to the ranks:
-the mean of arrays of floats, and the first rank's of anything else. A checkpoint also has each rank's own.
+Each rank trains with local values. As with buffers, evaluations and stored weights use the *common* values: the mean
+of float arrays, and the first rank's value of anything else. A checkpoint also stores each rank's local values.
 
-In a model that communicates, an attribute may differ by design, and then has no common value: one that differs from the
-start, or one that stays as the first step has left it, such as the indices of a halo.
+In a model that communicates, an attribute may differ between ranks by design, and then has no common value. Such an
+attribute differs from the start, or stays constant after the first step, such as the indices of a halo.
 
-Until `compare` has found that the training makes attributes differ, the ranks send nothing for their common values. So
-one rank alone can take the weights.
+The ranks send nothing for the common values until `compare` finds that training makes attributes differ. Until then,
+a single rank can read the weights without the others.
 """
 
 import json
@@ -47,7 +47,7 @@ from mpitrain.world import World
 
 
 class Swap(NamedTuple):
-    """An attribute that has its `common` value for now, with this `digest`, in the place of the rank's `own`."""
+    """An attribute whose local value, `own`, is temporarily replaced by the `common` value with this `digest`."""
 
     path: str
     name: str
@@ -58,7 +58,7 @@ class Swap(NamedTuple):
 
 
 class Row(NamedTuple):
-    """What the ranks compare of an attribute: hashes of its `outline`, of its `values`, and of those at `first`."""
+    """An attribute's summary that ranks compare: hashes of its `outline`, its `values` and its `first` values."""
 
     outline: str
     values: str
@@ -67,13 +67,13 @@ class Row(NamedTuple):
     is_settled: bool
 
     def flags(self, other: "Row") -> list[bool]:
-        """Return which of the three hashes differ from an `other` rank's, whether it has changed, and still does."""
+        """Return five flags: whether each hash differs from `other`'s, the value has changed, and still changes."""
         differences = [own != theirs for own, theirs in zip(self[:3], other[:3], strict=True)]
         return [*differences, self.values != self.first, not self.is_settled]
 
 
 class LayerAttributes:
-    """Watches the custom layers of a `model` from now on. Attributes are known by keys such as `block/mean`."""
+    """A watch on the attributes of a model's custom layers, from its creation on. Keys look like `block/mean`."""
 
     def __init__(self, model: Layer):
         self._model, self._layers = model, holders_in(model)
@@ -92,17 +92,17 @@ class LayerAttributes:
         self._has_stepped = False
         self._steps = 0  # in this process
         self._settled: dict[str, str] | None = None  # the digests after the first of them, if the model communicates
-        self._other_constants = set[str]()  # the keys of those that were not alike at the last comparison
+        self._other_constants = set[str]()  # the keys of the constants that differed at the last comparison
 
     def bind(self, mesh: Mesh, partition: ModelPartition, xp: ModuleType, has_all_weights: bool) -> None:
-        """Take note of the ranks, this rank's part of the model, its device, and whether it has the weights alone."""
+        """Store the mesh, this rank's model partition, its array module, and whether it holds all weights."""
         self._mesh, self._partition, self._xp = mesh, partition, xp
         self._may_differ = not has_all_weights  # the same on all ranks
         if self._first_arrays is None:
             self._take_constants(self._watches)
 
     def _take_constants(self, watches: Mapping[str, Attributes], are_loaded: bool = False) -> None:
-        """Take the constants for first values, after some may have got a run's numbers."""
+        """Record the current constant arrays as initial values, since some may have been loaded from a run."""
         self._first_arrays = self._first_arrays or {}
         for path, watch in watches.items():
             changing = vars(self._layers[path]).get(CHANGING, ())
@@ -120,7 +120,7 @@ class LayerAttributes:
         return found
 
     def working(self) -> dict[str, Attributes]:
-        """Return the watches of the `workers`."""
+        """Return the attribute watches of the custom layers that compute on this rank, by path."""
         found = self.workers()
         for path, layer in found.items():
             self._watches[path].space = vars(layer)
@@ -128,9 +128,9 @@ class LayerAttributes:
         return {path: watch for path, watch in self._watches.items() if path in found}
 
     def before_step(self) -> None:
-        """Give this rank its own values again. Before the first step, forget what forwards have computed and kept.
+        """Restore this rank's local attributes. Before the first step, drop results that forward passes cached.
 
-        None of these had a tape. So a kept function of a `Weight` would be a constant, and the `Weight` not learn.
+        Those passes had no tape. So a cached function of a `Weight` would be a constant, and the `Weight` not learn.
         """
         self.take_own()
         if not self._has_stepped:
@@ -142,7 +142,7 @@ class LayerAttributes:
             self._settled = {key: one.digest().values for key, one in self._now().items()}
 
     def follow(self, leader: "LayerAttributes", decay: float) -> None:
-        """Move towards the arrays that the training of a `leader` changes, as buffers do."""
+        """Update the attribute arrays as a moving average of the `leader`'s changed arrays, as for buffers."""
         theirs = {path.partition(".")[2]: watch for path, watch in leader.working().items()}  # without the learner
         for path, watch in self.working().items():
             if decay == 1 or (other := theirs.get(path.partition(".")[2])) is None:
@@ -152,7 +152,7 @@ class LayerAttributes:
                     own = watch.encoded([name])[name] if name in watch.space else None
                     watch.restore(name, _moved(own, target._replace(generators={}), decay), self._xp)
 
-    # What is common to the ranks
+    # Values common to the ranks
 
     def _now(self) -> dict[str, Encoded]:
         watches = self.working().items()
@@ -166,12 +166,12 @@ class LayerAttributes:
         return self._mesh[tuple(side for side in SIDES if side != "pipeline")]
 
     def compare(self) -> None:
-        """Find out whether the training has made the ranks' attributes differ, unless that is known. Collective."""
+        """Check whether training has made attributes differ between ranks, unless already known. Collective."""
         if self._layers and self._mesh.world.size > 1 and not self._may_differ:
             self._flags(self._now(), asks=True)
 
     def _flags(self, now: Mapping[str, Encoded], asks: bool) -> tuple[dict[str, Row], dict[str, list[bool]]]:
-        """Return the first rank's rows, and the `Row.flags` that any rank has. Collective if it `asks` the others."""
+        """Return the first rank's rows, and each row's `Row.flags` ORed over the ranks. Collective if `asks`."""
         peers, rows = self._peers(), {}
         for key, one in now.items():
             path, _, name = key.rpartition("/")
@@ -190,7 +190,7 @@ class LayerAttributes:
         return rows, {key: row.flags(row) for key, row in rows.items() if asks or key not in self._other_constants}
 
     def _common(self, now: Mapping[str, Encoded], asks: bool = True) -> tuple[dict[str, Stored], list[str]]:
-        """Return the attributes to store of this rank's stage, and the keys of those that differ. As `_flags`."""
+        """Return this stage's attributes to store, and the keys that differ between ranks. Collective if `asks`."""
         peers, (rows, flags) = self._peers(), self._flags(now, asks)
         stored, differing, averaged = {}, [], []
         for key, (other_shape, other_values, other_start, has_changed, moves) in flags.items():
@@ -218,7 +218,7 @@ class LayerAttributes:
 
     @contextmanager
     def in_common(self) -> Iterator[None]:
-        """Give the layers their common values, up to the next step; but lists only while this lasts. Collective."""
+        """Give the layers their common values until the next step; growing lists only in the block. Collective."""
         self.take_own()
         if self._layers and self._mesh.world.size > 1 and self._may_differ:
             stored, differing = self._common(self._now())
@@ -242,7 +242,7 @@ class LayerAttributes:
             self._swaps.append(Swap(path, name, own, common, digest, len(common) if grows else None))
 
     def take_own(self, which: Callable[[Swap], bool] = lambda _: True) -> None:
-        """Put this rank's values back in the place of the common ones, unless the program has changed those since."""
+        """Replace the common attribute values by this rank's local ones, unless the program has changed them."""
         if not self._swaps:
             return
         self.working()
@@ -262,7 +262,7 @@ class LayerAttributes:
 
     @contextmanager
     def own_kept(self) -> Iterator[None]:
-        """Put this rank's values back at the end, unless the layers have the common ones now."""
+        """Restore this rank's local attributes after the block, unless the layers had the common ones before it."""
         was_common = bool(self._swaps)
         try:
             yield
@@ -272,7 +272,7 @@ class LayerAttributes:
 
     @contextmanager
     def put_back(self) -> Iterator[None]:
-        """Undo at the end all that a block does to the attributes, as a trial must."""
+        """Undo all changes that the `with` block makes to the attributes, as a trial requires."""
         kept = list(self._swaps), self._has_stepped, self._steps, self._settled
         state = ProgramState(self._model, *self.workers().values(), with_generators=self.has_layers)
         try:
@@ -282,14 +282,14 @@ class LayerAttributes:
             self._swaps, self._has_stepped, self._steps, self._settled = kept
 
     def _show(self) -> None:
-        """Give the model's own layers what has changed in the copies that compute for them."""
+        """Copy the changed attributes from the layer copies that compute to the model's original layers."""
         for path, watch in self.working().items():
             if watch.space is not (space := vars(self._layers[path])):
                 space.update({name: watch.space[name] for name in watch.changed()})
 
     @contextmanager
     def _own_for_now(self) -> Iterator[None]:
-        """Let the layers have this rank's values while this lasts, and then what they had."""
+        """Give the layers this rank's local attributes during the block, then restore the previous values."""
         swaps, before = self._swaps, {path: dict(watch.space) for path, watch in self.working().items()}
         self.take_own()
         try:
@@ -302,9 +302,9 @@ class LayerAttributes:
     def weights(
         self, taken: Collection[str], trial: Callable[[], Forwards] | None = None, all_come: bool = False
     ) -> dict[str, np.ndarray]:
-        """Return the entries among the weights, of which others have `taken` some names.
+        """Return the attributes as named weight arrays, avoiding the names in `taken`.
 
-        With a `trial`, they are those for a file. Collective, if `all_come` or the ranks' values differ.
+        With a `trial`, return the arrays for a weights file. Collective if `all_come` or the ranks' values differ.
         """
         if not self._layers:
             return {}
@@ -337,7 +337,7 @@ class LayerAttributes:
         return {f"{path}/{name}": digest_of(one) for path, watch in watches for name, one in watch.first.items()}
 
     def state(self, taken: Collection[str], trial: Callable[[], Forwards]) -> dict[str, Any]:
-        """Return this rank's share of a checkpoint. Other weights have `taken` some names. Collective."""
+        """Return this rank's checkpoint entries for the attributes, avoiding the names in `taken`. Collective."""
         if not self._layers:
             return {}
         with self._own_for_now():
@@ -354,7 +354,7 @@ class LayerAttributes:
         return state | {f"{LAYERS}/{name}": one for name, one in weights.items() if self._mesh.world.rank == 0}
 
     def load(self, saved: SavedState, step: int) -> None:
-        """Continue from a checkpoint of a `step`. On another mesh, all ranks get the common values. Collective."""
+        """Restore the attributes saved at `step`. On another mesh, all ranks get the common values. Collective."""
         if not self._layers:
             return
         self._swaps, self._has_stepped = [], step > 0
@@ -389,7 +389,7 @@ def _as_made(layers: Mapping[str, Layer], watches: Mapping[str, Attributes], key
 
 
 def _moved(own: Encoded | None, target: Encoded, decay: float) -> Encoded:
-    """Return the moving average of the floats in an attribute, and the `target`'s of all else."""
+    """Return the moving average of an attribute's float arrays, with all other values taken from `target`."""
     if own is None or own.outline() != target.outline():
         return target
     floats = {name: array for name, array in target.arrays.items() if array.dtype.kind == "f"}
@@ -398,7 +398,7 @@ def _moved(own: Encoded | None, target: Encoded, decay: float) -> Encoded:
 
 
 def _compared(peers: World, rows: Mapping[str, Row]) -> tuple[dict[str, Row], dict[str, list[bool]]]:
-    """Return the first rank's `rows`, and for each the flags that any rank has. Collective."""
+    """Return the first rank's `rows`, and each row's flags ORed over the ranks. Collective."""
     first = {key: Row(*row) for key, row in json.loads(text_of(peers, json.dumps(rows))).items()}
     own = [rows.get(key, row._replace(outline="", values="")).flags(row) for key, row in first.items()]
     flags = peers.allreduce(np.array(own, np.int32), "max").tolist() if first else []
@@ -408,7 +408,7 @@ def _compared(peers: World, rows: Mapping[str, Row]) -> tuple[dict[str, Row], di
 def mean_of(world: World, first: Encoded, own: Encoded, count: int) -> Encoded:
     """Return the `first` rank's value, with its floats averaged over the `own` values of `count` ranks. Collective.
 
-    Any other rank gives `first` as its own. Numbers that all ranks have keep their bits.
+    The other ranks pass `first` as `own`. Numbers that are identical on all ranks keep their bits.
     """
     means = dict(first.arrays)
     for name, array in first.arrays.items():

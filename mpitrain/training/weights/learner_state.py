@@ -1,6 +1,6 @@
-"""What one learner holds on a rank, and how its weights are read, averaged and kept equal.
+"""The state of one learner on one rank, and how its weights are read, averaged and kept equal.
 
-Checks, evaluations and checkpoints know a learner by this class. The trainer's `BoundLearner` adds how it steps.
+Checks, evaluations and checkpoints use `LearnerState`. The trainer's `BoundLearner` adds the training step.
 """
 
 import math
@@ -34,7 +34,7 @@ from mpitrain.training.weights.write_watch import WriteWatch, adopt_values
 from mpitrain.world import World
 
 Blocks = Iterator[tuple[str, np.ndarray]]
-"""Arrays in flat blocks of some megabytes on the host, each with the name of its array, and valid until the next."""
+"""An iterator of (array name, flat host block of a few megabytes). Each block is valid only until the next."""
 
 
 def join_blocks(blocks: Blocks, shapes: Mapping[str, tuple[int, ...]]) -> Iterator[tuple[str, np.ndarray]]:
@@ -62,16 +62,16 @@ class LearnerState:
     """The model, strategy and data of one learner on one rank. Its methods are collective.
 
     Attributes:
-        frozen: The names of the parameters that do not learn.
+        frozen: The names of the parameters that are not trainable.
         layout: The layout of the trainable parameters on this rank, without padding.
-        rate: The learning rate, or the program's function for it.
+        rate: The learning rate, or the program's function that returns it.
         positions: The number of predictions that a sample has.
-        largest_at_start: The largest magnitude among this rank's initial weights, by which a divergence is known.
+        largest_at_start: The largest magnitude among this rank's initial weights, used to detect divergence.
         squares_at_start: The sum of their squares, for the same purpose.
         first_loss: The loss of the first step in this process, for the same purpose.
         attributes: The state that custom layers keep on `self`.
-        writes: Adopts what the program writes into the weights between two steps.
-        survivors: Knows the living ranks, if the training goes on after the faults of virtual ranks; else None.
+        writes: Applies the program's writes into the weights between two steps.
+        survivors: Tracks the living ranks, if training continues after the faults of virtual ranks; else None.
     """
 
     world: World
@@ -90,7 +90,7 @@ class LearnerState:
     survivors: Survivors | None
 
     def _hold(self, run: Description, model: Layer, mesh: Mesh, replica: Replica, strategy: Strategy) -> None:
-        """Take the parts that were built for a `run`. `model` is the whole one, of which the `replica` has a part."""
+        """Store the components built for `run`. `model` is the whole model; `replica` holds this rank's part."""
         self._run, self.options, self.seed, self.precision = run, run.options, run.options.seed, run.options.precision
         self.model, self.mesh, self.replica, self.strategy = model, mesh, replica, strategy
         self.partition, self.device, self.update = replica.partition, replica.device, strategy.update
@@ -101,18 +101,18 @@ class LearnerState:
 
     @property
     def description(self) -> Description:
-        """The run of this learner alone, in plain values."""
+        """The description of a run with only this learner, in plain values."""
         options = replace(self._run.options, global_batch=self.batches.global_batch or None, data=self.batches.name)
         return replace(self._run, options=options, steps=self.batches.steps)
 
     @property
     def learns(self) -> bool:
-        """Whether it has an optimiser."""
+        """Whether the learner has an optimiser."""
         return True
 
     @property
     def is_replicated(self) -> bool:
-        """Whether each replica has masters for the same parameters as this rank. They may be a shard."""
+        """Whether every replica holds master weights for the same parameters as this rank, possibly a shard."""
         return self.strategy.part is None or self.mesh.sides["shard"] > 1
 
     @property
@@ -121,7 +121,10 @@ class LearnerState:
         return self.partition.whole.shapes | {name: mark.shape for name, mark in marks_of(self.model).items()}
 
     def parameter_blocks(self, own: Array | None = None, but: Collection[str] = (), to_all: bool = True) -> Blocks:
-        """Yield the parameters, `but` for some, from a vector like `masters`: `to_all` ranks, or only to rank 0."""
+        """Yield the parameters in blocks, except the names in `but`, from `own` (default: the master weights).
+
+        All ranks get the blocks if `to_all` is true; otherwise only rank 0 does.
+        """
         strategy = self.strategy
         own = strategy.masters if own is None else own
         if not to_all and self.mesh.at["data"] and self.mesh.sides["shard"] > 1:  # the first replica has all
@@ -130,7 +133,7 @@ class LearnerState:
         return self.partition.blocks(own, of, self.replica.frozen, but, to_all)
 
     def weight_blocks(self, but: Collection[str] = (), to_all: bool = True) -> Blocks:
-        """Yield the parameters, `but` for some, and the buffers. Within `consensus`, they are those to evaluate."""
+        """Yield parameters not in `but`, and buffers, in blocks. Within `consensus`, yield the evaluated ones."""
         yield from self.parameter_blocks(but=but, to_all=to_all)
         buffers = to_host(self.partition.gathered_buffers(self.replica.buffers))
         for name, array in self.partition.whole.named_buffers(buffers).items():
@@ -138,11 +141,11 @@ class LearnerState:
         yield from marks_of(self.model).items()
 
     def attribute_weights(self) -> dict[str, np.ndarray]:
-        """Return the weights that hold all attributes of custom layers, in new memory."""
+        """Return copies of all attributes of custom layers, as named weight arrays."""
         return {name: array.copy() for name, array in self.attributes.weights(self.shapes).items()}
 
     def hold_copies_together(self, every: bool) -> None:
-        """Let copies of parameters follow the first in each step: `every` one, or those that could drift apart."""
+        """Make parameter copies follow the first copy in each step: all if `every`, else those that could drift."""
         strategy, sharings = self.strategy, self.partition.sharings
         between = strategy._between_replicas
         self._unifies_always = every or not (is_ours(type(between)) and is_ours(type(self.update.plain)))
@@ -158,7 +161,7 @@ class LearnerState:
         self._drifting = copies if self._unifies_always or not strategy.alike else None
 
     def copies(self, sharings: Sequence[Sharing]) -> Copies:
-        """Return the copies that some `sharings` have in the strategy's vectors."""
+        """Return the `Copies` that locate the shared parameters of `sharings` in the strategy's vectors."""
         return Copies(sharings, self.partition.layout, self.strategy.world, self.strategy.part)
 
     def unify_copies(self, after_step: bool = False) -> None:
@@ -168,7 +171,7 @@ class LearnerState:
             self.strategy.publish()
 
     def stand_in_for_crashed(self) -> None:
-        """Let the mean of all models be that of the living ranks, if faults have ended some. Collective."""
+        """Give crashed ranks, if any, the mean model of the living ranks. Collective."""
         if self.survivors is not None:
             self.survivors.stand_in()
 
@@ -181,7 +184,7 @@ class LearnerState:
         return summed < len(self.partition.whole.buffers) or not self._run.exchange.one_model
 
     def mean_statistics(self) -> Array:
-        """Return the mean of the ranks' running statistics: a robust one, if any. Equal ones keep their bits."""
+        """Average the ranks' running statistics, robustly if the strategy does. Equal values keep their bits."""
         buffers, xp = self.own_statistics().copy(), self.device.xp
         robust_mean = self.strategy._between_replicas._robust_mean
         trusted = OWN_SAMPLES if robust_mean is None else OWN_SAMPLES[1:]
@@ -206,7 +209,7 @@ class LearnerState:
         self._before_mean = own, buffers.copy()
 
     def own_statistics(self) -> Array:
-        """Return the buffers with which the training goes on: a custom layer may keep a queue, for example."""
+        """Return this rank's buffers for further training. A custom layer may keep a local queue, for example."""
         if self._before_mean is None:
             return self.replica.buffers
         own, mean = self._before_mean
@@ -225,7 +228,7 @@ class LearnerState:
 
     @contextmanager
     def statistics_kept(self) -> Iterator[None]:
-        """Put this rank's running statistics back at the end."""
+        """Restore this rank's running statistics after the `with` block."""
         kept = self.replica.buffers.copy(), self._before_mean
         try:
             with self.attributes.own_kept():
@@ -235,7 +238,7 @@ class LearnerState:
 
     @contextmanager
     def consensus(self, statistics_differ: bool) -> Iterator[None]:
-        """Give all replicas the network that is evaluated, with the mean of their statistics, while this lasts."""
+        """Give all replicas the model to evaluate, with their mean running statistics, during the `with` block."""
         is_watched = self.writes.pause()
         self.stand_in_for_crashed()
         with nullcontext() if self.strategy.alike else self.statistics_kept():
@@ -251,7 +254,7 @@ class LearnerState:
             self.writes.begin()
 
     def adopt_writes(self) -> None:
-        """Bring what the program's step has written into the masters, and into the arrays that layers compute with."""
+        """Apply a custom step's writes to the master weights, and to the arrays that the layers compute with."""
         if self.writes.lends:
             self.writes.masters.adopt(self.writes.masters.written())
             self.writes.masters.commit()
@@ -260,7 +263,7 @@ class LearnerState:
 
 
 class HasLearners(Protocol):
-    """What checks and evaluations need of a trainer. `_main` is its first learner with an optimiser."""
+    """A trainer as checks and evaluations see it. `_main` is its first learner with an optimiser."""
 
     done: int
     seed: int

@@ -50,9 +50,9 @@ OLDER = "remove this checkpoint to continue from the one before it"
 
 
 class Source(NamedTuple):
-    """What was saved for one array of a strategy: for a vector its parameters by name; else the array, under "".
+    """The saved data for one array of a strategy: a vector's parameters by name, or any other array under "".
 
-    `alike`: all replicas get the same numbers.
+    `alike` is true if all replicas get identical values.
     """
 
     arrays: Mapping[str, LazyArray]
@@ -96,8 +96,8 @@ def load_learner(learner: LearnerState, saved: SavedState, done: int, with_const
 def _changed_maker(learner: LearnerState, saved: SavedState, private: Mapping[str, Array], run: State) -> set[str]:
     """Return the keys of `maker_of` in which the saved state differs from this learner's strategy. Collective.
 
-    A state without `MADE_BY` is known by its `run`, and by its names: these must be among the `private` ones, and
-    include all their vectors.
+    A state without `MADE_BY` is identified by its `run` and its private names. These must all be in `private`, and
+    must include every vector in `private`.
     """
     now = maker_of(learner.strategy._between_replicas)
     if not (was := run_notes(saved.broadcast(learner.world, [MADE_BY]).get(MADE_BY))):
@@ -128,7 +128,7 @@ def _is_copy(learner: LearnerState, vector: np.ndarray) -> bool:
 
 
 def _saved_buffers(learner: LearnerState, saved: SavedState) -> list[SavedArray]:
-    """Return the saved rows of each buffer of the whole network. Raise `UsageError` if one does not fit."""
+    """Return the saved rows of each buffer of the whole model. Raise `UsageError` if one does not fit."""
     every, is_robust = [], learner.strategy._between_replicas._robust_mean is not None
     for name, shape, _ in learner.partition.whole.buffers:
         found = saved.find(f"{STATISTICS}/{name}")
@@ -145,7 +145,7 @@ def _saved_buffers(learner: LearnerState, saved: SavedState) -> list[SavedArray]
 
 
 def _read_buffers(learner: LearnerState, buffers: Sequence[SavedArray]) -> np.ndarray:
-    """Return this rank's saved buffers, or the mean of all if the ranks were not as many. Collective."""
+    """Return this rank's saved buffers, or the mean over the saved ranks if the world size differs. Collective."""
     world, own = learner.world, np.empty(learner.partition.whole.buffer_count, np.float32)
     counts = [world.size if one.shape[0] == world.size else 1 for one in buffers]
 
@@ -172,7 +172,7 @@ def _read_buffers(learner: LearnerState, buffers: Sequence[SavedArray]) -> np.nd
 
 
 def _saved_frozen(learner: LearnerState, saved: SavedState) -> tuple[Types, dict[str, SavedArray]]:
-    """Return the types of the saved frozen parameters, and those. Raise `UsageError` if one does not fit."""
+    """Return the dtypes and the saved arrays of the frozen parameters. Raise `UsageError` if one does not fit."""
     frozen, sources = learner.replica.frozen, {}
     whole = frozen.whole.only(frozen.types)
     for name, _, shape, *_ in (slot for slot in whole.slots if math.prod(slot.shape)):
@@ -209,9 +209,9 @@ def _load_frozen(learner: LearnerState, types: Types, sources: Mapping[str, Save
 def _sources(
     learner: LearnerState, kept: Mapping[str, Array], own: Mapping[str, Array], saved: SavedState
 ) -> dict[str, Source]:
-    """Return what was saved of what the strategy has `kept`; the mean, if each of other replicas had its own.
+    """Return the source of each array in `kept`: the mean over the saved replicas if it cannot stay per replica.
 
-    `own` differs between replicas. What does not fit, since it is of another mesh, is left out.
+    `own` has the arrays that differ between replicas. Arrays from another mesh that do not fit are omitted.
     """
     mesh, sides, found = learner.mesh, learner.partition.sides.same_state, {}
     for name, like in kept.items():
@@ -247,7 +247,7 @@ def _sources(
 def _saved_parameters(
     learner: LearnerState, places: Sequence[tuple[str, int]], like: Array, saved: SavedState
 ) -> dict[str, LazyArray]:
-    """Return the parameters in this rank's part of a vector: the mean of those of some `places`, vectors of replicas.
+    """Return the saved parameters in this rank's part of a vector, averaged over `places`: (key, replica) pairs.
 
     Raise `UsageError` if a parameter is missing or does not fit.
     """
@@ -268,7 +268,7 @@ def _saved_parameters(
 
 
 def _read(learner: LearnerState, kept: Mapping[str, Array], sources: Mapping[str, Source]) -> dict[str, Array]:
-    """Return the arrays of the `sources`, read block by block, and where possible into those `kept`. Collective."""
+    """Read and return the arrays of `sources`, block by block, and into the `kept` arrays if possible. Collective."""
     strategy, layout, replicas = (
         learner.strategy,
         learner.partition.layout,
@@ -307,7 +307,7 @@ def _read(learner: LearnerState, kept: Mapping[str, Array], sources: Mapping[str
 
 
 def _buffer(learner: LearnerState, name: str, like: Array) -> Array:
-    """Return the array into which to read one that the strategy keeps: that itself, if it is this rank's alone."""
+    """Return the buffer for reading the strategy's array `like`: `like` itself, if only this rank uses it."""
     if not learner.strategy._is_vector(like):
         return np.empty(like.shape, like.dtype)
     in_place = like is learner.strategy.masters or name.startswith(OF_THE_UPDATE)

@@ -1,9 +1,9 @@
 """A rank's weights in full precision, as a program reads and writes them between two steps.
 
-    layers compute with    a half copy of the masters       in a step and in an evaluation
+    layers compute with    a 16-bit copy of the masters     in a step and in an evaluation
     `layer.values` gives   the masters themselves           at other times, so that `*= 0.999` counts
 
-Where ranks shard the masters, `values` lends the rounded numbers in full precision, and a write is carried over to each
+Where ranks shard the masters, `values` returns the rounded numbers in full precision, and a write is applied to each
 rank's shard. An array is lent when it is first read, so a program that reads none pays nothing.
 """
 
@@ -29,11 +29,11 @@ from mpitrain.parallel.strategies.strategy import Strategy
 CONSTANT = "the frozen weights of this model are constant: for other values, make a new trainer"
 
 NEAR = 1 / 8
-"""A write that changes a rounded number by less than this share of it is added to its master. Others replace that."""
+"""A write that changes a rounded number by less than this fraction is added to its master; others replace it."""
 
 
 class Loan(NamedTuple):
-    """An `array` that the program has got, and its `checksum` then. Of a copy, also its numbers `before`."""
+    """An `array` lent to the program, and its `checksum` at that time. For a copy, `before` has the old values."""
 
     array: Array
     checksum: int
@@ -41,11 +41,11 @@ class Loan(NamedTuple):
 
 
 class Masters:
-    """The parameters of one rank by name. It holds only arrays, so a model that keeps it keeps no optimiser alive.
+    """One rank's master weights by name. It holds only arrays, so a model that keeps it keeps no optimiser alive.
 
     Attributes:
-        pieces: What this rank has of each parameter in full precision.
-        are_hidden: Whether the layers compute with other numbers than those.
+        pieces: This rank's part of each parameter, in full precision.
+        are_hidden: Whether the layers compute with values that differ from the master weights.
     """
 
     def __init__(self, strategy: Strategy, layout: Layout, frozen: FrozenWeights):
@@ -63,7 +63,7 @@ class Masters:
         self.take_frozen(frozen)
 
     def take_frozen(self, frozen: FrozenWeights) -> None:
-        """Follow the arrays that hold the `frozen` parameters now."""
+        """Update the references to the arrays that now hold the `frozen` parameters."""
         self._frozen, self._are_constant = dict(frozen.pieces()), frozen.is_constant
         self._in_use = frozen.in_use
         self.pieces |= self._frozen
@@ -90,7 +90,7 @@ class Masters:
         return (stored, True) if self._mass is None else (stored / self._mass[0], False)
 
     def refresh(self) -> None:
-        """Give the lent arrays the present numbers, and take these for unwritten."""
+        """Update the lent arrays to the current weights, and record these as the baseline for detecting writes."""
         for name in list(self._loans):
             array, _, before = self._loans.pop(name)
             if before is not None:
@@ -102,7 +102,7 @@ class Masters:
             self._loans[name] = Loan(array, checksum([array]), before)
 
     def commit(self) -> None:
-        """Take the writes so far for final. Until then, to put the old numbers back restores the masters exactly."""
+        """Make the writes so far final. Until then, writing the old values back restores the masters exactly."""
         self._undone.clear()
 
     def written(self) -> dict[str, Loan]:
@@ -110,7 +110,7 @@ class Masters:
         return {name: one for name, one in self._loans.items() if checksum([one.array]) != one.checksum}
 
     def adopt(self, written: Mapping[str, Loan]) -> None:
-        """Bring what was `written` into the masters, and into the arrays that the layers compute with."""
+        """Apply the `written` loans to the master weights, and to the arrays that the layers compute with."""
         for name, (array, _, before) in written.items():
             if before is None:
                 self._show(name, array)
@@ -123,10 +123,10 @@ class Masters:
     def store(self, name: str, new: Array, before: Array | None = None) -> None:
         """Give a parameter the `new` numbers, in the shape that this rank holds.
 
-        If they were written into a copy that had the numbers `before`, what the copy lacks of the masters is kept.
+        If `new` was written into a rounded copy that held `before`, the masters keep their extra precision.
 
         Raises:
-            UsageError: They differ from those of a constant parameter.
+            UsageError: The parameter is constant, and `new` differs from its values.
         """
         if (piece := self.pieces.get(name)) is not None:
             own, xp = piece.array, namespace(piece.array)
@@ -150,7 +150,7 @@ class Masters:
         self._show(name, new)
 
     def _with_remainder(self, name: str, exact: Array, old: Array, new: Array) -> Array:
-        """Return what becomes of `exact` numbers if their rounded copies change from `old` to `new`."""
+        """Return the updated `exact` numbers after their rounded copies have changed from `old` to `new`."""
         xp = namespace(new)
         rounded = converted(cast(new, xp.empty(new.shape, self._values[name].dtype)), new.dtype)
         with np.errstate(invalid="ignore"):  # a mask may be infinite
@@ -158,7 +158,7 @@ class Masters:
             return xp.where(is_shift, exact + (new - old), new)
 
     def _show(self, name: str, new: Array) -> None:
-        """Let the layers compute with the `new` numbers of a parameter."""
+        """Copy the `new` values of a parameter into the arrays that the layers compute with."""
         if (used := self._values.get(name, self._in_use.get(name))) is not None:
             copy_rounded(new, used)
         if self._outer_copy is not None and name in self.pieces:
@@ -166,7 +166,7 @@ class Masters:
 
 
 class LentValues(MutableMapping[str, Array]):
-    """The `values` of a layer between two steps. `paths` has their names in the whole model.
+    """The `values` of a layer between two steps. `paths` maps their names to the names in the whole model.
 
     An array that the program assigns stays in `replaced` until the trainer adopts it. A copy or a pickle is a dict.
     """

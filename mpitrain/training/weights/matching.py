@@ -1,9 +1,9 @@
-"""Match the weights of a run to other data, so that the model starts with the answers that it gave in that run.
+"""Match the weights of a run to new data, so that the model starts with the predictions that it made in that run.
 
-Each data set numbers its own columns, categories, ids and classes. So the rows of the first layers and the outputs of
-the last ones are moved to the places that their names have now. The samples get the run's normalisation. They carry it
-in their schema, so the new run stores it and continues with it. What cannot be matched is refused, unless the layers
-that it concerns do not start from the run.
+Each data set numbers its columns, categories, ids and classes separately. So the rows of the first layers and the
+outputs of the last layers move to the new positions of their names. The samples get the run's normalisation in their
+schema, so the new run stores it and continues with it. Data that cannot be matched are refused, unless the affected
+layers do not start from the run's weights.
 """
 
 import json
@@ -34,22 +34,22 @@ from mpitrain.nn.layers.lora import A, B
 from mpitrain.training.weights.outer_layers import OuterLayers, outer_layers
 
 NEW = -1
-"""The place in the run of a name that it did not have."""
+"""The index that marks a name which the earlier run did not have."""
 
 SLIGHT = 0.1
-"""A normalisation that shifts and scales by less than this counts as none."""
+"""A normalisation that shifts and scales by less than this limit counts as no normalisation."""
 
 AS_THEY_ARE = "to take the weights as they are, give a copy of the run's weights.safetensors in another folder"
 
 
 class Matching:
-    """Matches the `weights` of a run, whose data had the schema `before`, to a model for these `samples`.
+    """The `weights` of a run, whose data had the schema `before`, matched to a model for new `samples`.
 
     Attributes:
         changed: The parameters that start from other values than those in `weights`.
-        drawn: The parameters of which nothing can be used.
+        drawn: The parameters that must be initialised again, since none of their values can be used.
         samples: The samples, normalised as the run's were.
-        notes: What was done, for the user.
+        notes: Messages that tell the user which changes were made.
         warnings: Advice on data that have another range than the run's.
 
     Raises:
@@ -86,7 +86,7 @@ class Matching:
         return outer_layers(self._model, samples, count, last=False)
 
     def _check_tokenizer(self, now: Schema) -> None:
-        """Refuse ids that stand for other tokens than in the run. Further tokens change none."""
+        """Refuse token ids that mean other tokens than in the run. Added tokens are allowed."""
         before = self._before
         if now.tokenizer == before.tokenizer or not {now.kind, before.kind} <= {"text", "texts"}:
             return
@@ -119,7 +119,7 @@ class Matching:
             self._refuse(self._first.layers, found, "data that are sorted as those")
 
     def _check_custom_samples(self, now: Schema | None) -> None:
-        """Refuse samples that nothing normalises as the run's. Whether their program does that cannot be known."""
+        """Refuse custom samples that lack the run's normalisation. Scaling by the program cannot be detected."""
         run = _statistics(self._before)
         own = _statistics(now) if now is not None and now.mean else getattr(self.samples, "statistics", None)
         if not (_is_slight(run) or (isinstance(own, Statistics) and np.array_equal(own, run))):
@@ -127,7 +127,7 @@ class Matching:
             self._refuse(self._first.layers, found, "Features, Images or Series, which get that normalisation")
 
     def _match_inputs(self, now: Schema) -> np.ndarray | None:
-        """Move the rows of the first layers. Return the run's place of each input; None if no names tell that."""
+        """Reorder the first layers' rows. Return each input's index in the run; None if names give no new order."""
         before = self._before
         if not (now.kind == before.kind == "features" and now.columns and before.columns):
             return self._match_channels(now)
@@ -142,7 +142,7 @@ class Matching:
         return places
 
     def _match_channels(self, now: Schema) -> np.ndarray | None:
-        """Do the work of `_match_inputs` for arrays, whose channels have the names of variables."""
+        """Reorder the first layers' rows for arrays with named channels. Return the same as `_match_inputs`."""
         before = self._before
         names, known = _channels_of(now), _channels_of(before)
         if not _have_moved(names, known):
@@ -174,7 +174,7 @@ class Matching:
             self._note_names("inputs", names, known, places)
 
     def _normalise_inputs(self, now: Schema, places: np.ndarray | None) -> None:
-        """Give the samples the run's mean and deviation. Inputs that are new keep their own."""
+        """Give the samples the run's mean and deviation. New inputs keep the statistics of the new data."""
         before, own = self._before, self.samples.statistics
         if own is None:
             return
@@ -199,7 +199,7 @@ class Matching:
         self._warn_if_far("inputs", own, Statistics(mean, deviation))
 
     def _match_outputs(self, now: Schema) -> None:
-        """Move the outputs of the last layers, and scale the numbers to predict as the run did."""
+        """Reorder the outputs of the last layers, and scale regression targets as the run did."""
         before = self._before
         names, known = _outputs_of(now, before), _outputs_of(before, now)
         if not (names and known):
@@ -258,7 +258,7 @@ class Matching:
         self.samples = replace(self.samples, schema=schema)
 
     def _match_ratings(self, now: Schema) -> None:
-        """Move the rows of DLRM's tables to the new numbers of their ids, and let it take the new normalisation."""
+        """Move the rows of DLRM's tables to the new indices of their ids; adapt DLRM to the new normalisation."""
         before, model = self._before, self._model
         if not before.columns or (now.columns, now.mean) == (before.columns, before.mean):
             return  # a run of 0.2.0 has stored no ids
@@ -272,7 +272,7 @@ class Matching:
         for table, column, old in zip(model.tables, ids, known, strict=True):
             names, old_names = list(map(str, column.values)), list(map(str, old.values))
             places = _places(names, old_names)
-            # Row 0 is for ids that the network does not know. New ones start as that.
+            # Row 0 is for ids that the model does not know. New ids start from that row.
             fits = model.layers[table].parameters()[0].shape[0] == 1 + len(names)
             if fits and self._move(table, {"weight": 0}, np.append(0, places + 1), 1 + len(old_names), mean=False):
                 self._note_names(f"ids of {column.name}", names, old_names, places)
@@ -288,7 +288,7 @@ class Matching:
                 self.changed["bottom.fc1.bias"] = bias + (own.mean - run.mean) / run.deviation @ weight
 
     def _starting(self, layers: Mapping[str, Layer]) -> dict[str, Layer]:
-        """Return those of some layers, by path, that start from the run's weights."""
+        """Return the `layers` that start from the run's weights, by path."""
         owners = owners_of(self._model)
         names = {path: [joined(path, one.name) for one in layer.parameters()] for path, layer in layers.items()}
         return {
@@ -298,7 +298,7 @@ class Matching:
         }
 
     def _refuse(self, layers: Mapping[str, Layer], found: str, expected: str) -> None:
-        """Raise `UsageError` if one of these layers starts from the run's weights, which were trained as `found`."""
+        """Raise `UsageError` if any of `layers` starts from the run's weights. `found` describes their training."""
         if paths := [path or "*" for path in self._starting(layers)]:
             raise UsageError(
                 f"the starting weights were trained {found}: expected {expected}; or name {', '.join(paths)} in "
@@ -306,9 +306,9 @@ class Matching:
             )
 
     def _moved(self, path: str, axes: Mapping[str, int], known: int) -> dict[str, int]:
-        """Return the parameters of a layer that have a place for each of `known` names, with that axis.
+        """Return the axis of each parameter of a layer that has one entry for each of the run's `known` names.
 
-        There are none unless all of `axes` that the run has are of that length, and belong to this layer alone.
+        Return {} unless all parameters in `axes` that the run has are `known` long on their axis, and none is tied.
         """
         owners = owners_of(self._model)
         paths = {joined(path, name): axis for name, axis in axes.items()}
@@ -317,7 +317,7 @@ class Matching:
         return found if fit and paths.keys().isdisjoint({*owners, *owners.values()}) else {}
 
     def _move(self, path: str, axes: Mapping[str, int], places: np.ndarray, known: int, mean: bool) -> bool:
-        """Take the slices at `places` along the `axes` of a layer's parameters. Return False if it has no such axes.
+        """Reorder a layer's parameters along `axes` by the indices `places`. Return False if none can be moved.
 
         New inputs and targets get zeros. New classes get the `mean` of the run's, whose logit is never the highest.
         """
@@ -349,7 +349,7 @@ class Matching:
 
 
 def check_needs_no_matching(model: Layer, weights: Mapping[str, Array], before: Schema, samples: Any) -> None:
-    """Raise `UsageError` unless the `weights` of a run fit the samples as they are. A custom step gets them so."""
+    """Raise `UsageError` unless a run's `weights` fit the unchanged samples, which a custom step receives."""
     matched = Matching(model, weights, before, samples)
     is_scaled = isinstance(samples, Labelled) and _scales_of(samples) != _scales_of(matched.samples)
     if is_scaled or matched.changed or matched.drawn:
@@ -369,7 +369,7 @@ def _scales_of(samples: Labelled) -> list[list[float]]:
 
 
 def scaled_as(samples: Any, schema: Schema) -> Any:
-    """Return the samples with exactly the normalisation in a `schema`; None if they have it, or cannot take it."""
+    """Return the samples with exactly the normalisation in `schema`; None if they have it already or cannot use it."""
     own = schema_in(samples)
     if not isinstance(samples, Labelled) or own is None or samples.statistics is None:
         return None
@@ -396,7 +396,7 @@ def _described(statistics: Statistics) -> str:
 
 
 def _tokens_of(schema: Schema) -> dict[int, str | bytes]:
-    """Return the token of each id of a text; none if it was given as ids, without a tokenizer."""
+    """Return the tokens of a text by id; empty if the text was given as ids, without a tokenizer."""
     if not schema.tokenizer:
         return {} if schema.vocabulary else {number: bytes([number]) for number in range(256)}
     content = json.loads(schema.tokenizer)
@@ -408,12 +408,12 @@ def _tokens_of(schema: Schema) -> dict[int, str | bytes]:
 
 
 def _channels_of(schema: Schema) -> list[str]:
-    """Return the names of the input arrays; in the place of one with a channel axis, those of its entries."""
+    """Return the channel names of the inputs: each array's name, or its entries' names if it has a channel axis."""
     return [entry for name in schema.inputs for entry in (schema.field_axes or FieldAxes()).entries(name)]
 
 
 def _pixel_factor(before: Schema, now: Schema) -> float:
-    """Return what turns the run's pixels of 0 to 255 into these of 0 to 1, or the other way; else 1."""
+    """Return the factor from the run's pixel range to the new one: 1/255, 255, or 1 if no conversion applies."""
     if not (now._may_be_pixels and before._may_be_pixels and now.value_range and before.value_range):
         return 1
     (was_low, was_high), (low, high) = before.value_range, now.value_range
@@ -423,7 +423,7 @@ def _pixel_factor(before: Schema, now: Schema) -> float:
 
 
 def _inputs_of(schema: Schema) -> list[tuple[Hashable, str]]:
-    """Return what each feature of a table means, and its name for people. `FeatureEncoder` has them in this order."""
+    """Return a key and a display name for each feature of a table, in the order of `FeatureEncoder`."""
     names = [column.name for column in schema.columns]
     inputs: list[tuple[Hashable, str]] = []
     for column, key in zip(schema.columns, _keys(names), strict=True):
@@ -437,13 +437,13 @@ def _inputs_of(schema: Schema) -> list[tuple[Hashable, str]]:
 
 
 def _keys(names: Sequence[str]) -> list[str]:
-    """Return names without their case, but for those that differ in nothing else."""
+    """Return the case-folded `names`. Names that would then collide stay unchanged."""
     counts = Counter(map(folded, names))
     return [folded(name) if counts[folded(name)] == 1 else name for name in names]
 
 
 def _outputs_of(schema: Schema, other: Schema) -> tuple[str, ...]:
-    """Return the names of the classes or targets. Those of arrays are only numbered, unless some have moved."""
+    """Return the names of the classes or targets. Array targets are only numbered, unless their order has changed."""
     if schema.classes:
         return schema.classes
     if schema.columns and other.columns:
@@ -464,7 +464,7 @@ def _places(names: Sequence[Hashable], known: Sequence[Hashable]) -> np.ndarray:
 
 
 def _places_or_free_ones(names: Sequence[str], known: Sequence[str]) -> np.ndarray:
-    """Return the place of each name in `known`. Among equally many names, the others take the places that are left."""
+    """Return each name's index in `known`. If both lists are equally long, unknown names get the unused indices."""
     places = _places(names, known)
     if len(names) == len(known):
         places[places == NEW] = np.setdiff1d(np.arange(len(known)), places)[: (places == NEW).sum()]
@@ -472,7 +472,7 @@ def _places_or_free_ones(names: Sequence[str], known: Sequence[str]) -> np.ndarr
 
 
 def _have_moved(names: Sequence[str], known: Sequence[str]) -> bool:
-    """Return whether some of the `names` has another place among the `known` ones."""
+    """Return whether any of the `names` occurs in `known` at a different index."""
     return any(name in known and tuple(known[place : place + 1]) != (name,) for place, name in enumerate(names))
 
 
@@ -481,14 +481,14 @@ def _is_identity(places: np.ndarray, known: int) -> bool:
 
 
 def _input_axes(layer: Layer) -> dict[str, int]:
-    """Return the axis of each parameter that has a place for each input; none if the layer is of an unknown kind."""
+    """Return the input axis of a layer's parameters, by name; empty if the layer's type is not supported."""
     if isinstance(layer, Linear):
         return {"weight": int(layer.transposed), A: 0}
     return {"weight": -2} if isinstance(layer, Convolution) and layer.groups == 1 else {}
 
 
 def _output_axes(layer: Layer) -> dict[str, int]:
-    """Return the axis of each parameter that has a place for each output; none if the layer is of an unknown kind."""
+    """Return the output axis of a layer's parameters, by name; empty if the layer's type is not supported."""
     if isinstance(layer, Linear):
         return {"weight": 0 if layer.transposed else 1, "bias": 0, B: 1}
     return {"weight": -1, "bias": 0} if isinstance(layer, Convolution) and layer.groups == 1 else {}

@@ -1,6 +1,6 @@
-"""The layers whose weights belong to single inputs of a model, and those whose weights belong to single outputs.
+"""Find a model's first and last layers, whose weights belong to individual inputs or to individual outputs.
 
-A `Sequential` of built-in layers shows them by its order. The code of a module may do anything, so a copy of it runs on
+A `Sequential` of built-in layers shows them by its order. A module's code may do anything, so a copy of it runs on
 one sample, and its layers with weights return seeded numbers. A change of the inputs then reaches only the first
 layers, and only the results of the last ones reach the outputs.
 """
@@ -35,7 +35,7 @@ class OuterLayers(NamedTuple):
 
     Attributes:
         layers: The layers, by their paths.
-        is_direct: Another order of their channels is the same order of the model's, and changes nothing else.
+        is_direct: Whether permuting their channels permutes the model's inputs or outputs, and changes nothing else.
         width: The number of the model's outputs; 0 if it is not known, and for the first layers.
     """
 
@@ -47,7 +47,7 @@ class OuterLayers(NamedTuple):
 def outer_layers(model: Layer, samples: Any, count: int, last: bool) -> OuterLayers:
     """Return the layers that take the model's inputs, or the `last` ones, which give its outputs.
 
-    `count` is the number of the channels or tokens that the samples have at that end. If the model cannot be tried,
+    `count` is the number of the channels or tokens that the samples have at that end. If no trial run is possible,
     the result is its first or last layer with weights.
     """
     path, layer = _outermost(model, last)
@@ -62,7 +62,7 @@ def outer_layers(model: Layer, samples: Any, count: int, last: bool) -> OuterLay
 
 
 def _outermost(model: Layer, last: bool) -> tuple[str, Layer]:
-    """Return the path and the first or `last` layer that matters, as far as built-in `Sequential`s show it."""
+    """Return the path and the first or `last` relevant layer, looking only into built-in `Sequential`s."""
     path = ""
     while isinstance(model, Sequential) and is_built_in(model):
         layers = list(model.layers.items())
@@ -81,7 +81,7 @@ def _is_plain(layer: Layer) -> bool:
 
 
 def _tried(model: Layer, samples: Any, count: int, last: bool) -> OuterLayers | None:
-    """Return the outer layers of a copy of the model; None if it holds a world, or fails on seeded numbers."""
+    """Find the outer layers by running a copy of the model; None if it holds a `World`, or fails on random inputs."""
     if any(isinstance(value, World) for _, layer in descendants(model) for value in vars(layer).values()):
         return None
     try:
@@ -101,7 +101,7 @@ class _Forward(NamedTuple):
 
 
 class _Trial:
-    """Forwards of a copy of a model, on seeded inputs of the shape of `x`."""
+    """Forward passes of a copy of a model, on seeded random inputs with the shape of `x`."""
 
     def __init__(self, model: Layer, x: Any, mask: np.ndarray | None):
         units = {path for path, layer in leaves(model) if declaration_of(layer).role == "weight"}
@@ -150,7 +150,7 @@ class _Trial:
         return self._found(giving, width, all(map(follows, _orders(width))))._replace(width=width)
 
     def _found(self, calls: list[int], count: int, is_direct: bool) -> OuterLayers:
-        """Return the layers of some calls. Unless they are direct, add each `Weight` with a side of `count`."""
+        """Return the layers of `calls`. Unless they are direct, add each `Weight` with an axis of length `count`."""
         paths = [self._plain.calls[at][0] for at in calls]
         layers = {path: self._layers[path] for path in paths}
         if is_direct and len(paths) == sum(path in layers for path, _ in self._plain.calls):  # none has another use
@@ -167,13 +167,13 @@ class _Trial:
         return int((self._plain.calls[call][1] if result is None else flattened(result)[0][0]).shape[-1])
 
     def _drawn(self, like: np.ndarray, token: int = 0) -> np.ndarray:
-        """Return new numbers in the place of an array of floats, and the `token` in the place of each id."""
+        """Return an array like `like`: random numbers for floats, and `token` for ids. Token 0 keeps the ids."""
         if like.dtype.kind == "f":
             return self._generator.uniform(0.1, 0.9, like.shape).astype(np.float32)
         return np.full_like(like, token) if token else like
 
     def _run(self, x: Any, changes: Mapping[int, Callable[[np.ndarray], np.ndarray]] | None = None) -> _Forward:
-        """Run the model. `changes` has a function for the result of some calls, by their numbers."""
+        """Run the model. `changes` maps the index of a layer call to a function that alters the call's result."""
         calls: list[tuple[str, np.ndarray]] = []
 
         def forward(path: str, method: Callable[..., Any], x: Any, call: Call) -> tuple[Any, None]:
@@ -193,13 +193,13 @@ class _Trial:
 
 
 def _orders(count: int) -> Iterator[np.ndarray]:
-    """Yield a rotation and a swap of `count` places. Every order can be made of these two."""
+    """Yield a rotation and a swap of `count` indices. These two generate every permutation."""
     yield np.roll(np.arange(count), 1)
     yield np.concatenate([np.arange(count)[1::-1], np.arange(2, count)])
 
 
 def _reordered(array: np.ndarray, order: np.ndarray) -> np.ndarray:
-    """Return an array with its channels in another `order`, also if it is flattened; as it is if it has others."""
+    """Return `array`, which may be flattened, with its channels in `order`; unchanged if their count does not fit."""
     if array.shape[-1] % len(order):
         return array
     return array.reshape(-1, len(order))[:, order].reshape(array.shape)

@@ -1,24 +1,24 @@
-"""A learner's state as a checkpoint has it: arrays by name, which ranks of any mesh can take.
+"""Convert a learner's state to the named arrays of a checkpoint, which ranks of any mesh can load.
 
 done, last_loss                    numbers
 deal                               with --non-iid: the number of replicas, and a checksum of who has which sample
 values/fc1.weight                  a vector of the strategy, cut into parameters
-3:optimiser.velocity/fc1.weight    the same of replica 3, where each has its own
+3:optimiser.velocity/fc1.weight    a vector of replica 3, if it differs between replicas
 3:rights/pipeline 1 of 2,...       another array of that replica, from a rank that is not its first
-optimiser.past/... with shard ...  several vectors in one array of custom code, which only the same division can take
-frozen/fc1.weight                  a parameter that does not learn
+optimiser.past/... with shard ...  several vectors in one array of custom code, which only the same sharding can load
+frozen/fc1.weight                  a parameter that is not trainable
 optimiser.steps/of critic          another array of one learner, whose parameters are such as values/critic.fc1.weight
 statistics/norm.mean               a buffer: one row for each rank, or one if all have the same
 statistics/lstm.reads_padding      the mark of a layer that an earlier release has trained (nn/marks.py)
 robust/norm.mean                   one row: the robust mean of those rows, if the strategy takes one
 made_by                            which strategy has made the state, if it keeps more than weights and optimiser
-layers/block.mean                  of a custom layer, as the weights have it (nn/state_in_weights.py)
-layers.first, layers.each          the same, where ranks have their own (store/rank_states.py)
+layers/block.mean                  a custom layer's attribute, stored as a weight (nn/state_in_weights.py)
+layers.first, layers.each          such attributes, if they differ between ranks (store/rank_states.py)
 evaluated/fc1.weight               a parameter as the `consensus` of a subclass gives it
-epoch, run, callbacks/, program.   what `TrainingLoop` adds
+epoch, run, callbacks/, program.   the entries that `TrainingLoop` adds
 
-What all replicas have alike is written once and read once: by the first of them, or in portions by the first rank of
-each node if it is large (`portion_of`). They broadcast what they have read.
+Data identical in all replicas is written and read once: by the first replica, or in portions by the first rank of
+each node if it is large (`portion_of`). The readers broadcast the data.
 """
 
 import json
@@ -75,15 +75,15 @@ BESIDES = (
     *keys_of(LAYERS),
     *keys_of(PROGRAM),
 )
-"""What a state has besides that of the strategy."""
+"""The names in a checkpoint that are not part of the strategy's state."""
 
 
 OF_THE_UPDATE = ("optimiser.", "average.")
-"""How the names of vectors begin that belong to one rank alone, so that they can be read in place."""
+"""The name prefixes of the vectors that belong to one rank alone, and so can be read in place."""
 
 
 PORTABLE = ("values", "skipped", "idle"), (*OF_THE_UPDATE, "loss_scale.", ATTRIBUTES)
-"""The names that pass between strategies, and how further ones begin. `ATTRIBUTES` are named after their class."""
+"""The names, and the name prefixes, of state that any strategy can load. `ATTRIBUTES` are named after their class."""
 
 
 def state_of_learner(learner: LearnerState, statistics_differ: bool) -> dict[str, Any]:
@@ -118,20 +118,20 @@ def state_of_learner(learner: LearnerState, statistics_differ: bool) -> dict[str
 
 
 def maker_of(strategy: Strategy) -> dict[str, str]:
-    """Return the names of the strategy, its compressor and its graph, which give a meaning to its state."""
+    """Return the names of the strategy, its compressor and its graph, which determine the meaning of its state."""
     compressor = getattr(strategy.feedback or strategy, "compressor", None)
     kind = "" if compressor is None else type(getattr(compressor, "inner", compressor)).__name__
     return {"strategy": type(strategy).__name__, "compressor": kind, "graph": strategy._graph}
 
 
 def private_names(names: Iterable[str]) -> set[str]:
-    """Return those names of a state that only the strategy can use that has made it."""
+    """Return the `names` of the state entries that only the strategy that saved them can use."""
     portable, beginnings = PORTABLE
     return {name for name in names if name not in (*portable, *BESIDES) and not name.startswith(beginnings)}
 
 
 def _statistics(learner: LearnerState, may_differ: bool) -> dict[str, Any]:
-    """Return the buffers on rank 0: a row for each rank of those that differ, and one of the others. Collective."""
+    """Return the buffers on rank 0: one row per rank if a buffer differs between ranks, else one row. Collective."""
     world = learner.world
     buffers = learner.own_statistics()
     if may_differ and learner.options.balance:  # a reader would not know the weights of the mean
@@ -167,7 +167,7 @@ def _whole(learner: LearnerState, buffers: Array) -> dict[str, np.ndarray]:
 
 
 def name_of_place(learner: LearnerState) -> str:
-    """Return a name for this rank's part of the network, which is the same only on a mesh that cuts it alike."""
+    """Return a name for this rank's part of the model. It matches only on a mesh that splits the model identically."""
     at, sides = learner.mesh.at, learner.mesh.sides
     cut = (side for side in sides_within(learner) if side in ("pipeline", "tensor") or sides[side] > 1)
     return ",".join(f"{side} {at[side]} of {sides[side]}" for side in cut)
@@ -176,7 +176,7 @@ def name_of_place(learner: LearnerState) -> str:
 def is_stacked(learner: LearnerState, array: Array, is_own: bool) -> bool:
     """Return whether custom code keeps several numbers for each master in one array, and ranks divide the masters.
 
-    What `is_own` to a replica is stored for each rank anyway, and can be mistaken only for another shard's.
+    A per-replica array (`is_own`) is stored for each rank anyway, and can be mistaken only for another shard's.
     """
     strategy, count = learner.strategy, len(learner.strategy.masters)
     is_divided = (strategy.part is not None and strategy.world.size > 1) or not learner.partition.complete
@@ -187,7 +187,7 @@ def is_stacked(learner: LearnerState, array: Array, is_own: bool) -> bool:
 
 
 def name_of_division(learner: LearnerState) -> str:
-    """Return a name for the very elements that this rank's masters are. It begins as those of its learner's do."""
+    """Return a name for the exact elements in this rank's master weights. It starts with their first parameter."""
     strategy, slots = learner.strategy, learner.partition.layout.slots
     shard = "" if strategy.part is None else f"{strategy.world.rank} of {strategy.world.size} "
     checksum = zlib.crc32(repr(([one[:3] for one in slots], strategy._divided)).encode())
@@ -195,7 +195,7 @@ def name_of_division(learner: LearnerState) -> str:
 
 
 def _take_stacked(learner: LearnerState, kept: dict[str, Array], is_own: bool = False) -> dict[str, Any]:
-    """Remove the stacked arrays from those `kept`, and return them by their keys."""
+    """Remove the arrays for which `is_stacked` holds from `kept`, and return them by checkpoint key."""
     names = [name for name, array in kept.items() if is_stacked(learner, array, is_own)]
     return {f"{name}/{name_of_division(learner)}": np.array(to_host(kept.pop(name))) for name in names}
 
@@ -203,9 +203,9 @@ def _take_stacked(learner: LearnerState, kept: dict[str, Array], is_own: bool = 
 def _named(
     learner: LearnerState, kept: Mapping[str, Array], numbers: bool, portion: int = 0, portions: int = 1
 ) -> dict[str, Any]:
-    """Cut the vectors among `kept` into parameters. Other arrays are included as they are, if `numbers` says so.
+    """Split the vectors in `kept` into parameters, by checkpoint key. Include other arrays whole if `numbers`.
 
-    Of each vector it takes one of so many `portions`.
+    Each vector is divided into `portions` parts, and only the part with the index `portion` is included.
     """
     found = dict[str, Any]()
     for name, array in kept.items():
@@ -218,9 +218,9 @@ def _named(
 
 
 def _shares(learner: LearnerState, own: Array, portion: int, portions: int) -> Iterator[tuple[str, Piece]]:
-    """Yield the pieces in one of so many `portions` of a vector like the masters.
+    """Yield the parameter pieces in one of `portions` parts of `own`, a vector laid out like the master weights.
 
-    Each parameter gets a piece, if only an empty one, so that the files of all shares are of one kind.
+    Each parameter gets a piece, even an empty one, so that the files of all shares have the same structure.
     """
     layout, strategy = learner.partition.layout, learner.strategy
     spans, number, count = [slice(0, layout.count)], portion, portions

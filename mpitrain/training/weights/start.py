@@ -1,7 +1,7 @@
-"""What a trainer starts from, and the weights that a model has before it gets it.
+"""A trainer's starting point, and the weights that a model already has when a trainer receives it.
 
-A model has its weights in its layers' `values`, in files, or in pieces on the ranks of an earlier trainer. Those pieces
-are put together in the world of the new trainer, so it does not matter whether the earlier one is open, closed or gone.
+A model's weights are in its layers' `values`, in files, or in pieces on the ranks of an earlier trainer. The pieces
+are joined in the world of the new trainer, so the earlier trainer may be open, closed or deleted.
 """
 
 import json
@@ -30,9 +30,9 @@ from mpitrain.world import World
 
 
 class Start(NamedTuple):
-    """What a trainer starts from: some or all parameters and buffers by name, and its samples, normalised for them.
+    """A trainer's starting point: some or all parameters and buffers by name, and samples normalised for them.
 
-    `notes` and `warnings` are for the user. The `split` is that of the run that has trained the weights (held_out.py).
+    `notes` and `warnings` are for the user. `split` is the data split of the weights' run (batches/held_out.py).
     """
 
     weights: Mapping[str, Array]
@@ -43,14 +43,14 @@ class Start(NamedTuple):
 
 
 class Share(NamedTuple):
-    """What a trainer keeps of one layer's weights on this rank. It is one of the layer's `WeightNotes`.
+    """The part of one layer's weights that a trainer keeps on this rank. It is stored in the layer's `WeightNotes`.
 
     Attributes:
-        pieces: Parameters and buffers by name, where the layer's own arrays lack numbers or precision.
+        pieces: Parameters and buffers by name, where the layer's arrays are incomplete or rounded.
         is_divided: Whether other ranks have other pieces.
         dtype: The type to which the layer's `values` are rounded; None if they cannot be read.
-        buffers_differ: Whether each rank keeps running statistics of its own.
-        attributes: If it is a custom layer that computes on this rank, the digests of its attributes at the start.
+        buffers_differ: Whether each rank keeps separate running statistics.
+        attributes: For a custom layer that computes on this rank, the digests of its attributes at the start.
     """
 
     pieces: Mapping[str, Piece]
@@ -61,13 +61,13 @@ class Share(NamedTuple):
 
 
 def share_of(layer: Layer) -> Share | None:
-    """Return what a trainer keeps of a layer's weights; None if they are not a trainer's."""
+    """Return the `Share` of a layer's weights that a trainer keeps; None if no trainer holds the weights."""
     share = notes_on(layer).share
     return share if isinstance(share, Share) else None
 
 
 def own_buffers(layer: Layer) -> list[str]:
-    """Return the names of the buffers of a layer that belong to no layer in it."""
+    """Return the names of a layer's buffers, without the buffers of its child layers."""
     children = layer.children()
     return [one.name for one in layer.buffers() if one.name.partition(".")[0] not in children]
 
@@ -94,11 +94,11 @@ class _Found(NamedTuple):
     """One array of a model on this rank.
 
     Attributes:
-        array: What its layer gives; None if that cannot be read.
-        share: What a trainer keeps of the layer.
-        piece: What that has of this array.
-        is_own: Whether each rank may have other numbers, so that their mean counts.
-        is_in_file: Whether it is as a file has it.
+        array: The array as its layer returns it; None if it cannot be read.
+        share: The part of the layer's weights that a trainer keeps.
+        piece: The piece of this array in `share`.
+        is_own: Whether each rank may have different values, so that their mean is used.
+        is_in_file: Whether the array is the unchanged one in a weights file.
     """
 
     array: Array | None
@@ -113,7 +113,7 @@ class _Found(NamedTuple):
 
 
 def _found_in(model: Layer, layers: Collection[int] | None) -> Iterator[tuple[str, _Found]]:
-    """Yield each parameter and buffer for which a model has numbers: of all its layers, or of those with these ids."""
+    """Yield each parameter and buffer that has values. `layers` limits the search to the layers with these ids."""
     for path, layer in descendants(model):
         values, notes, share = vars(layer).get("values"), notes_on(layer), share_of(layer)
         if not isinstance(values, Mapping) or (layers is not None and id(layer) not in layers):
@@ -141,13 +141,13 @@ def _found_in(model: Layer, layers: Collection[int] | None) -> Iterator[tuple[st
 def weights_of(
     world: World, model: Layer, but: Collection[str] = (), layers: Collection[int] | None = None
 ) -> dict[str, Array]:
-    """Return the weights that a model has, in full precision, on the host. Layers that have none are omitted.
+    """Return the weights that a model has, in full precision, on the host. Layers without values are omitted.
 
-    Of replicas with models of their own, and of the running statistics of ranks, it is the mean. It is collective, but
-    with `layers` only if their weights lie on several ranks.
+    Separate models of replicas, and per-rank running statistics, are averaged. The call is collective; with `layers`,
+    only if the weights of these layers are stored on several ranks.
 
     Args:
-        world: The ranks that ask together.
+        world: The ranks that make this call together.
         model: The model.
         but: The names of the weights that are not needed.
         layers: The ids of the only layers to look at. Their weights are not compared between the ranks.
@@ -172,7 +172,7 @@ def weights_of(
 
 
 def checksum_of(weight: Array) -> int:
-    """Return a checksum of a weight, by which it is known again after `load_weights`."""
+    """Return a checksum that identifies a weight, even after `load_weights`."""
     return checksum([np.ascontiguousarray(to_host(weight), np.float32)])
 
 
@@ -194,19 +194,19 @@ def _different(where: str) -> UsageError:
 
 
 def _on_this_rank(found: _Found) -> Array:
-    """Return an array of which this rank has all numbers."""
+    """Return the array of `found` on the host. This rank must hold all its values."""
     if found.piece is None:
         return _on_host(found.array)
     return _with_writes(to_host(found.piece.array).reshape(found.piece.shape), found)
 
 
 def _on_host(array: Any) -> Array:
-    """Return an array on the host. One in a file stays there."""
+    """Return `array` on the host. An array in a file is not read."""
     return array if namespace(array) is np else to_host(array)
 
 
 def _with_writes(exact: np.ndarray, found: _Found) -> np.ndarray:
-    """Return the `exact` numbers of a parameter, but those of its layer where the program has changed these."""
+    """Return a parameter's `exact` values, with the program's writes into the layer's rounded copy applied."""
     if found.array is None or found.share is None or is_half(exact.dtype) or not exact.size:
         return exact
     shown = np.asarray(to_host(found.array)).astype(exact.dtype, copy=False)
@@ -215,7 +215,7 @@ def _with_writes(exact: np.ndarray, found: _Found) -> np.ndarray:
 
 
 def _gathered(world: World, name: str, found: _Found) -> np.ndarray:
-    """Return an array of which other ranks have other parts, or other versions. Collective."""
+    """Assemble a whole array from the parts or the different versions that the ranks hold. Collective."""
     piece = found.piece
     if piece is None or found.share is None or not found.share.is_divided:
         whole = np.asarray(_on_this_rank(found))

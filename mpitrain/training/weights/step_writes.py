@@ -1,7 +1,7 @@
-"""Writes into weights by a program's step, as clipping and pruning make them.
+"""Track the writes into weights during a program's custom step, such as weight clipping and pruning.
 
-The step gets the weights in full precision (masters.py), and a write shows in the next call of a layer. Before each
-update and at the step's end, the ranks compare what they have written.
+The step gets the weights in full precision (masters.py), and a write takes effect in the next call of a layer. Before
+each update and at the end of the step, the ranks compare their writes.
 """
 
 import zlib
@@ -15,7 +15,7 @@ from mpitrain.training.weights.learner_state import LearnerState
 
 
 class Lent(NamedTuple):
-    """A `weight`, and a `copy` that shows writes. The step has the weight; if there is an `obstacle`, the copy."""
+    """A `weight`, and a `copy` to detect writes. The step gets the copy if an `obstacle` forbids writes."""
 
     weight: Array
     copy: Array
@@ -30,9 +30,9 @@ class LentWeights:
         self._lent: dict[str, Lent] = {}
 
     def lend(self, name: str, array: Array) -> tuple[Array, Callable[[], None] | None]:
-        """Return what the code gets for the parameter of this `name`, with which the layers compute as `array`.
+        """Return the array that the program gets for the parameter `name`, for which the layers use `array`.
 
-        If they would not see a write into that, a function comes with it that brings it to them.
+        The second result is a function that passes writes on to the layers; None if that is not needed.
         """
         learner = self._learners[name.partition(".")[0]]
         if name not in self._lent:
@@ -50,15 +50,15 @@ class LentWeights:
         return weight, learner.adopt_writes if learner.writes.lends else None
 
     def refresh(self) -> None:
-        """Take the weights as they are now for unwritten, after an update."""
+        """Record the current weights as the baseline for detecting writes, after an update."""
         for weight, copy, _ in self._lent.values():
             copy[...] = weight
 
     def written(self) -> str:
-        """Return words for the writes since `refresh`, which differ if these do; "" if there are none.
+        """Describe the writes since `refresh` in a text that differs for different writes; "" if there are none.
 
         Raises:
-            UsageError: A weight was written that cannot be.
+            UsageError: The program has written into a read-only weight.
         """
         names, checksum = [], 0
         for name, (weight, copy, obstacle) in self._lent.items():
@@ -71,7 +71,7 @@ class LentWeights:
         return f", after a write into {', '.join(names)} (checksum {checksum:08x})" if names else ""
 
     def end_step(self) -> None:
-        """Bring all writes into the masters, and take the weights back."""
+        """Apply all writes to the master weights, and forget the lent arrays."""
         readers = {name.partition(".")[0] for name in self._lent}
         for name, learner in self._learners.items():
             if learner.learns or name in readers:

@@ -1,8 +1,8 @@
-"""A training on virtual ranks whose interconnect has faults: it goes on with the living ranks, or it says why not.
+"""Continue training on the living virtual ranks after interconnect faults, or report why that is impossible.
 
-A strategy names the kinds of faults that it `outlives`. Then a crashed rank learns nothing more, and nobody hears it.
-But its program goes on, since evaluations and checkpoints need all ranks: see engines/virtual/silence.py. For these it
-holds the mean of the living ranks' models, so that the mean of all is that of the living.
+A strategy lists the kinds of faults that it survives in `outlives`. A crashed rank stops learning, and its messages are
+dropped. But its program continues, since evaluations and checkpoints need all ranks: see engines/virtual/silence.py.
+For these it holds the mean of the living ranks' models, so the mean over all ranks equals the mean over the living.
 """
 
 from collections.abc import Collection
@@ -28,11 +28,11 @@ FAULTS = {"lose": "lost messages", "crash": "a crashed rank", "cut": "a cut link
 ALL_CRASHED = "all ranks have crashed: no model is left"
 
 NOTICE = 8
-"""The steps between the news of a crash or a cut, and the step in which all ranks act on it."""
+"""The number of steps from the detection of a crash or a cut link to the step in which all ranks act on it."""
 
 
 def shield(world: World, stops: str = "") -> "Job | None":
-    """Do `Job.shield`, if the world's ranks are virtual and have such faults. Then return their job."""
+    """Call `Job.shield` and return the job, if the world has virtual ranks with faults; else return None."""
     job = getattr(getattr(world, "host", world), "faulty_job", None)
     if job is not None:
         job.shield(stops)
@@ -40,7 +40,7 @@ def shield(world: World, stops: str = "") -> "Job | None":
 
 
 def survivors_of(mesh: Mesh, replica: Replica, strategy: Strategy, has_own_step: bool) -> "Survivors | None":
-    """Return the survivors of a learner's faults. None if there are no faults, or if these will end the training."""
+    """Return a learner's `Survivors`; None if there are no faults, or if the faults will end the training."""
     if (job := shield(mesh.world)) is None:
         return None
     if stops := _why_it_stops(job, mesh, replica, strategy._between_replicas, has_own_step):
@@ -50,7 +50,7 @@ def survivors_of(mesh: Mesh, replica: Replica, strategy: Strategy, has_own_step:
 
 
 def _name_of(strategy: object) -> str:
-    """Return what an error calls a strategy."""
+    """Return the name of a strategy for error messages."""
     names = {home.partition(":")[2]: name for name, home in (*STRATEGIES.homes.items(), *COMPRESSED.homes.items())}
     name = names.get(type(strategy).__name__, type(strategy).__name__)
     return f"{name} with a compressor" if hasattr(strategy, "compressor") else name
@@ -62,7 +62,7 @@ def _cannot_outlive(strategy: object, kinds: Collection[str]) -> str:
 
 
 def _why_it_stops(job: "Job", mesh: Mesh, replica: Replica, strategy: Strategy, has_own_step: bool) -> str:
-    """Return why the learner can go on after none of the job's faults; "" if it outlives some."""
+    """Return the reason why the learner survives none of the job's faults; "" if it survives some."""
     name, kinds = _name_of(strategy), {fault.kind for fault in job.silence.faults}
     if kinds.isdisjoint(getattr(strategy, "outlives", ())):
         return _cannot_outlive(strategy, kinds)
@@ -80,11 +80,11 @@ def _why_it_stops(job: "Job", mesh: Mesh, replica: Replica, strategy: Strategy, 
 
 
 class Survivors:
-    """Keeps the crashed ranks of a `job` out of a learner's results.
+    """The record of the living ranks of a `job`, which keeps crashed ranks out of a learner's results.
 
     Attributes:
         is_alive: Whether this rank has ended its last step without a crash.
-        living: The number of such ranks, at the last `stand_in`.
+        living: The number of living ranks at the last `stand_in`.
     """
 
     def __init__(self, world: World, strategy: Strategy, buffers: Any, job: "Job"):
@@ -98,10 +98,10 @@ class Survivors:
         self._changes = 0  # of the graph, on which this rank has acted
 
     def after_step(self, done: int) -> None:
-        """Act on the faults that are known when so many steps are `done`. Undo the step if this rank has crashed.
+        """Handle the faults that are known after `done` steps. Undo the step if this rank has crashed.
 
         Raises:
-            Deadlock: A fault has begun that the strategy does not outlive.
+            Deadlock: A fault has begun that the strategy does not survive.
         """
         self._has_stood_in = False
         silence = self._job.silence
@@ -137,7 +137,7 @@ class Survivors:
             self._last_model = self._strategy.masters.copy()
 
     def _replace_if_crashed(self, array: np.ndarray) -> np.ndarray:
-        """Return the mean of the living ranks' arrays, and write it into those of the others. Collective."""
+        """Return the mean of the living ranks' arrays, and write it into `array` on crashed ranks. Collective."""
         mean = self._world.allreduce(array.copy() if self.is_alive else np.zeros_like(array)) / self.living
         if not self.is_alive:
             array[...] = mean
@@ -170,7 +170,7 @@ class Survivors:
                 )
 
     def summary(self) -> dict[str, Any]:
-        """Return what the faults have done, as summary.json has it. Collective."""
+        """Return the effects of the faults, in the format of summary.json. Collective."""
         self.stand_in()
         world, strategy, silence = self._world, self._strategy, self._job.silence
         crashed = np.flatnonzero(rows(world, np.array([int(not self.is_alive)]))).tolist()

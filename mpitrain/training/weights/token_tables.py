@@ -1,4 +1,4 @@
-"""A pretrained model's tables of tokens grow if its tokenizer has more tokens, and these are needed."""
+"""Grow a pretrained model's token tables if its tokenizer has more tokens and these are needed."""
 
 from itertools import chain
 from typing import Any
@@ -20,11 +20,11 @@ from mpitrain.training.weights.start import Start, stored_weights
 from mpitrain.world import World
 
 AT_ONCE = 256
-"""Samples that are searched together for their highest id."""
+"""The number of samples read per batch in the search for the highest token id."""
 
 
 def with_grown_tables(world: World, start: Start, samples: Any, model: Layer, path: str, part: Pretrained) -> Start:
-    """Grow the tables of the `part` at a `path` of the model, if needed, and return the start then. Collective."""
+    """Grow the token tables of the pretrained `part` at `path` if needed; return the updated start. Collective."""
     tokens = _tokens_around(model, path, part.published) or _tokens_needed(world, part.published, samples)
     return _grow(start, path, part, tokens) if tokens else start
 
@@ -36,7 +36,7 @@ def _tokens_around(model: Layer, path: str, published: Published) -> int:
 
 
 def _grow(start: Start, path: str, part: Pretrained, tokens: int) -> Start:
-    """Give the pretrained `part` at a `path` rows for so many `tokens`, and return the start with these."""
+    """Grow the token tables of the pretrained `part` at `path` to `tokens` rows, and return the updated start."""
     before, weights = part.shapes(), {**start.weights}
     part._replace_tables(part.published.grown(tokens))
     published = stored_weights(part)
@@ -64,7 +64,7 @@ def _tokens_needed(world: World, published: Published, samples: Any) -> int:
 
 
 def _highest_id(samples: Any, trained: range, held_out: range) -> int:
-    """Return the highest whole number in some of a program's samples to train on, and in some held-out ones."""
+    """Return the highest integer in the samples with the indices `trained` and `held_out`."""
     batches = chain(
         (samples.batch(np.array(trained[at : at + AT_ONCE])) for at in range(0, len(trained), AT_ONCE)),
         (samples.test_batch(slice(at, min(at + AT_ONCE, held_out.stop))) for at in held_out[::AT_ONCE]),

@@ -1,11 +1,11 @@
-"""Bring what a program does to the weights between two steps into the arrays that are updated and stored.
+"""Apply a program's changes to the weights between two steps to the arrays that the trainer updates and stores.
 
     the program                        the trainer
-    writes into `layer.values`         copies the write into the masters, and into their half copy (masters.py)
+    writes into `layer.values`         copies the write into the masters, and into their 16-bit copy (masters.py)
     assigns `values[name] = array`     copies that array into the weight
-    loads other weights                goes on from them; so it does after another trainer has moved them
+    loads other weights                continues from them; also after another trainer has changed them
 
-A checksum before and after the program's code says whether it has written. So nothing changes if it has not, and it may
+A checksum before and after the program's code detects writes. So nothing changes without a write, and the program may
 still write into the masters themselves. Where layers compute with the stored arrays, there is nothing to watch.
 """
 
@@ -46,7 +46,7 @@ LOST = (
 
 
 def adopt_values(strategy: Strategy) -> None:
-    """Give the masters each number in which the vector that the layers compute with differs from them."""
+    """Copy into the master weights each value that was changed in `strategy.values`, which the layers use."""
     own, masters = strategy.values, strategy.masters
     if strategy.part is not None:
         own = namespace(masters).empty(masters.shape, own.dtype)
@@ -57,7 +57,7 @@ def adopt_values(strategy: Strategy) -> None:
 
 
 def _check_same_data(theirs: Schema | None, own: Schema, with_classes: bool) -> None:
-    """Raise `UsageError` if weights that were trained on data with `theirs` as its schema misread a trainer's `own`."""
+    """Raise `UsageError` if weights trained on the schema `theirs` would misread data with the schema `own`."""
     if theirs is None:
         return
     scales = "mean", "deviation", "target_mean", "target_deviation"
@@ -71,18 +71,18 @@ def _check_same_data(theirs: Schema | None, own: Schema, with_classes: bool) -> 
 
 
 class WriteWatch:
-    """Adopts the changes of one learner's weights that a program makes between `begin` and `end`.
+    """A watch that applies a program's changes to one learner's weights, made between `begin` and `end`.
 
     Args:
         mesh: All ranks.
         strategy: Holds the trainable parameters.
         replica: Has the layers, and the frozen parameters.
-        is_shared: Whether the ranks of `strategy.world` have one copy of the values. Then they may meet in `begin` and
-            `end`, which otherwise send nothing.
+        is_shared: Whether the ranks of `strategy.world` have one copy of the values. Then they may synchronise in
+            `begin` and `end`, which otherwise send nothing.
 
     Attributes:
         masters: This rank's weights in full precision.
-        lends: Whether the program gets those in the place of the arrays that the layers compute with.
+        lends: Whether the program gets the master weights instead of the arrays that the layers compute with.
         is_open: Whether a watch has begun, and not ended.
     """
 
@@ -108,10 +108,10 @@ class WriteWatch:
         self._plain: list[tuple[dict[str, Array], dict[str, Array]]] = []  # `values`, and what they had
         self._lent: list[LentValues] = []
 
-    # What the layers show
+    # The weights that the layers expose
 
     def hold(self, model: Layer, schema: Schema, buffers_differ: bool, attributes: LayerAttributes) -> None:
-        """Note with the layers of the whole `model` where their weights are, and what data these are trained on."""
+        """Record on each layer of the whole `model` where its weights are, and the schema of the training data."""
         self._model, self._schema = model, schema
         self._buffers_differ, self._attributes = buffers_differ, attributes
         self._annotate()
@@ -145,7 +145,7 @@ class WriteWatch:
             replica.show()
 
     def _share_of(self, path: str, layer: Layer, paths: Mapping[str, str]) -> Share:
-        """Return what a later trainer needs besides the layer's own arrays. `paths` names its parameters."""
+        """Return the `Share` that a later trainer needs besides the layer's arrays. `paths` names its parameters."""
         replica, strategy, frozen = self._replica, self._strategy, self._frozen
         whole, on_host = replica.partition.whole, replica.device.on_host
 
@@ -172,7 +172,7 @@ class WriteWatch:
     # Writes
 
     def begin(self, meets: bool = True) -> None:
-        """Take the weights as they are now for unwritten. Unless it `meets`, wait for no rank, and end no watch."""
+        """Start detecting writes from the current weights. Unless `meets`, skip the barrier and keep any baseline."""
         if not self.is_open:
             self.is_open = True
             if self._types is not self._frozen.types:  # a stored run has brought others
@@ -186,14 +186,14 @@ class WriteWatch:
                 self._strategy.world.barrier()
 
     def pause(self, meets: bool = True) -> bool:
-        """Adopt writes and loaded weights so far, as for an evaluation. Return whether to `begin` again."""
+        """Apply the writes and loaded weights so far, as before an evaluation. Return whether to `begin` again."""
         is_watched = self._adopt(meets)
         if self.is_open:
             self._adopt_loaded(of_trainers=False)
         return is_watched
 
     def end(self, meets: bool = True) -> None:
-        """Adopt all changes since `begin`, and let the layers compute with the trainer's arrays. Else do nothing."""
+        """Apply all changes since `begin`, and bind the layers to the trainer's arrays. Do nothing if not open."""
         if not self.is_open:
             return
         self.is_open = False
@@ -206,7 +206,7 @@ class WriteWatch:
         self._replica.resume()
 
     def _replaced(self) -> list[tuple[MutableMapping[str, Array], str, Array, Array]]:
-        """Return where the program has put an array in the place of a weight, with that weight and the array."""
+        """Return (values, name, weight, new array) for each weight that the program has replaced by assignment."""
         found: list[tuple[Any, str, Array, Array]] = [
             (values, name, own, values[name])
             for values, arrays in self._plain
@@ -222,9 +222,9 @@ class WriteWatch:
 
     @contextmanager
     def with_replaced(self) -> Iterator[None]:
-        """Let the weights have the numbers of arrays that stand in their place, for a `with` block.
+        """Copy the arrays that the program has assigned into the weights that they replace, for a `with` block.
 
-        The program may yet put the weights back, so they get their own numbers again.
+        The old values are restored afterwards, since the program may still put the original weights back.
         """
         replaced = [(*one, one[2].copy()) for one in self._replaced()]
         for values, name, own, new, _ in replaced:
@@ -290,12 +290,12 @@ class WriteWatch:
     # Other weights
 
     def note_given(self, name: str, weight: Array) -> None:
-        """Note a weight that the program gets as it is evaluated. To load it, as for `predict`, changes nothing."""
+        """Record an evaluated weight that the program gets. Loading it again, as for `predict`, changes nothing."""
         self._given.add((name, checksum_of(weight)))
 
     @contextmanager
     def giving(self) -> Iterator[None]:
-        """Let what is given in a `with` block be known for as long as the trainer's weights are as after it."""
+        """Remember the weights given out in the `with` block, until the trainer's weights change after it."""
         self._forget_given()
         was_giving, self._is_giving, self._given_at = self._is_giving, True, None
         try:
@@ -315,7 +315,7 @@ class WriteWatch:
         return checksum([own, *(() if frozen.is_constant else (piece.array for _, piece in frozen.pieces()))])
 
     def _adopt_loaded(self, of_trainers: bool) -> None:
-        """Go on from the weights to which the program has bound layers; also from those `of_trainers`."""
+        """Continue from the weights that the program has loaded; if `of_trainers`, also from another trainer's."""
         rebound = self._replica.rebound()
         if not of_trainers:
             rebound = [one for one in rebound if share_of(one) is None]
@@ -340,7 +340,7 @@ class WriteWatch:
             self._note_write(zlib.crc32(repr(sorted(given)).encode()))
 
     def _store(self, weights: Mapping[str, Array], is_loaded: bool) -> None:
-        """Take this rank's part of some whole `weights`. If they were loaded, their moving average begins anew."""
+        """Store this rank's part of the whole `weights`. If `is_loaded`, restart their moving average."""
         strategy, replica = self._strategy, self._replica
         xp, between, layout = replica.device.xp, strategy._between_replicas, replica.layout
         shapes = replica.partition.whole.shapes
@@ -377,10 +377,10 @@ class WriteWatch:
             raise UsageError(LOST)
 
     def compare(self, step: int, unseen: bool = False) -> None:
-        """Check the writes up to this `step`; if asked to, also those that are `unseen` by any watch. Collective.
+        """Compare the ranks' writes up to `step`; if `unseen`, also writes that no watch detects. Collective.
 
         Raises:
-            UsageError: Ranks that train one model have written differently, or a write cannot last.
+            UsageError: Ranks that train one model have written differently, or a write would be lost.
         """
         strategy, frozen = self._strategy, self._frozen
         unseen = unseen and strategy.alike and not self._sees_writes and self._mesh.size(REPLICAS) > 1
@@ -409,11 +409,11 @@ class WriteWatch:
             raise UsageError(f"step {step}: {fault}: {SAME_WRITE}", agreed=True)
 
     def _frozen_differ(self) -> bool:
-        """Return whether any ranks hold different numbers for one frozen parameter that is not cut. Collective."""
+        """Return whether any frozen parameter that is not split differs between ranks. Collective."""
         own = {name: checksum([piece.array]) for name, piece in self._frozen.pieces() if piece.cut is None}
         bounds = [(own[name], -own[name]) if name in own else (-(1 << 40),) * 2 for name in sorted(self._frozen.types)]
         return bool((self._mesh.world.allreduce(np.array(bounds), "max").sum(axis=1) > 0).any())
 
     def _any(self, holds: bool) -> bool:
-        """Return whether something `holds` on any rank. Collective."""
+        """Return whether `holds` is true on any rank. Collective."""
         return first_rank(self._mesh.world, holds) is not None
