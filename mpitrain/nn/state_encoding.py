@@ -1,14 +1,14 @@
-"""What a program's object keeps in its attributes, as plain values and arrays that a file can hold. No pickle.
+"""Encodes the attributes of a program's object as plain values and arrays that a file can hold, without pickle.
 
     self.stats = {"mean": np.zeros(3), "seen": 7}
 
     tree      {"kind": "dict", "class": "dict", "items": [["mean", {"kind": "array", "name": "stats.mean", ...}], ...]}
     arrays    {"stats.mean": array([0., 0., 0.])}
 
-It follows lists, tuples, sets, deques, dicts and objects of the program's classes. Anything else, such as a file or a
-layer, is *foreign*: only its place is noted, and `restored` leaves there what the program has put there. So
-is a large container, such as a corpus or a vocabulary, for as long as a watch finds in it what it had at first.
-Once that has changed, it may be stored by columns (columns.py).
+The encoder descends into lists, tuples, sets, deques, dicts and objects of the program's classes. Anything else, such
+as a file or a layer, is *foreign*: only its place is noted, and `restored` keeps the program's object there. A large
+container, such as a corpus or a vocabulary, is foreign too, for as long as `Attributes` finds its contents unchanged.
+Once the container has changed, it may be stored by columns (columns.py).
 """
 
 import gc
@@ -46,10 +46,10 @@ from mpitrain.nn.layer import Layer
 from mpitrain.ops.tape.traced import Traced, constant
 
 MISSING: Any = object()
-"""Stands for an attribute that is not there, or that cannot be made again."""
+"""The marker for an attribute that does not exist, or that cannot be rebuilt."""
 
 OWN = {"kind": "own"}
-"""The tree of a value that is left to the program, whatever its class is."""
+"""The tree of a value that is not stored: restoring keeps the program's current value, of any class."""
 
 HALVES = ("float16", "bfloat16")
 CONTAINERS = (dict, list, deque, set, frozenset, tuple)
@@ -67,18 +67,18 @@ AS_TEXT: dict[type, tuple[Any, Any]] = {
     datetime: (datetime.isoformat, datetime.fromisoformat),
     timedelta: (timedelta.total_seconds, lambda seconds: timedelta(seconds=seconds)),
 }
-"""For some immutable classes: how to turn a value into one of JSON, and back."""
+"""For some immutable classes: the functions that convert a value to a JSON value, and back."""
 
 
 class Digest(NamedTuple):
-    """Hashes of the value of an attribute: of the states of its `generators`, and of all its other `values`."""
+    """Two hashes of an attribute's value: one of its random `generators`' states, one of all its other `values`."""
 
     values: str
     generators: str
 
 
 class Encoded(NamedTuple):
-    """The value of one attribute. Its `tree` names the `arrays`, and the `generators`, whose states JSON holds."""
+    """The encoded value of one attribute: a `tree` that names its `arrays` and its `generators`' JSON states."""
 
     tree: Any
     arrays: Mapping[str, np.ndarray]
@@ -86,7 +86,7 @@ class Encoded(NamedTuple):
 
     @property
     def has_arrays(self) -> bool:
-        """Whether the value is or holds an array, not just numbers of Python or integers of NumPy, such as sizes."""
+        """Whether the value is or holds an array. Python numbers and NumPy integers, such as sizes, do not count."""
         return bool(self.arrays) and _holds_array(self.tree)
 
     @property
@@ -95,11 +95,11 @@ class Encoded(NamedTuple):
         return isinstance(self.tree, dict) and self.tree["kind"] == "foreign"
 
     def outline(self) -> str:
-        """Return a hash of all but the numbers of the arrays, and where these are kept."""
+        """Return a hash of the tree, which ignores the arrays' contents and where the arrays are kept."""
         return digest_of(_without_places(self.tree))
 
     def digest(self) -> Digest:
-        """Return the hashes by which to know the value again."""
+        """Return the hashes of the value, by which a change is detected."""
         checksums = [zlib.crc32(np.ascontiguousarray(one).data) for one in self.arrays.values()]
         return Digest(digest_of([self.outline(), checksums]), digest_of(self.generators))
 
@@ -128,7 +128,7 @@ def _has_secret(name: str, text: str) -> bool:
 
 
 def has_secret(name: str, text: str) -> bool:
-    """Return whether a text of this `name` holds a secret. A long one is data, and only its name is judged."""
+    """Return whether the `text` called `name` holds a secret. A long text is data, and only its name is checked."""
     return is_secret(name, text) if len(text) > LONG else _has_secret(name, text)
 
 
@@ -143,13 +143,13 @@ def _names_secrets(name: str) -> bool:
 
 
 Hides = Callable[[str, str], bool]
-"""Is given the name of a text and that text, and returns whether to leave it to the program."""
+"""A function of a text's name and the text, which returns True if the text must not be stored."""
 
 
 def public_tree(tree: Any, name: str, hides: Hides = has_secret, in_lists: Hides = _is_password) -> Any:
-    """Return the tree of a value of this `name`, in which each text that it `hides` is left to the program.
+    """Return the `tree` of the value `name` with each text that `hides` selects marked foreign, and so not stored.
 
-    Texts `in_lists` have their own rule: a program may have collected ids or prose that look like passwords.
+    Texts in lists are tested by `in_lists` instead: a program may have collected ids or prose that look like passwords.
     """
     if not isinstance(tree, dict):
         return _foreign("str") if isinstance(tree, str) and hides(name, tree) else tree
@@ -180,7 +180,7 @@ def _foreign(kind: str) -> dict[str, str]:
 
 
 class Secrets:
-    """The secrets of the environment and of a program's start. Each start has them again, so none need be stored."""
+    """The secrets in the environment and in a program's initial values. Each start sets them, so none is stored."""
 
     def __init__(self) -> None:
         self._texts = set(_secrets_among(tuple(os.environ.items())))
@@ -195,7 +195,7 @@ class Secrets:
         return is_hidden
 
     def hides(self, name: str, text: str) -> bool:
-        """Return whether a text is one of these secrets, or is one by its name alone."""
+        """Return whether `text` is a recorded secret, or whether its `name` alone makes it a secret."""
         return text in self._texts or _is_password(name, text)
 
 
@@ -205,12 +205,12 @@ def _secrets_among(variables: tuple[tuple[str, str], ...]) -> list[str]:
 
 
 def digest_of(value: Any) -> str:
-    """Return a hash of anything that JSON holds."""
+    """Return a hash of a JSON-serialisable value."""
     return blake2b(json.dumps(value).encode(), digest_size=7).hexdigest()
 
 
 class _StatePickler(pickle.Pickler):
-    """Writes the state of an object, never to be read. It takes the iterators of itertools, as Python 3.14 does not."""
+    """A pickler whose output is only hashed. It also accepts itertools iterators, which Python 3.14 cannot pickle."""
 
     def reducer_override(self, thing: Any) -> Any:
         if type(thing).__module__ != "itertools":
@@ -220,7 +220,7 @@ class _StatePickler(pickle.Pickler):
 
 
 def foreign_checksum(thing: Any) -> int | None:
-    """Return a checksum of all that a foreign object holds; None for a file, a lock or the like."""
+    """Return a checksum of a foreign object's pickled state; None if pickling fails, as for a file or a lock."""
     with suppress(Exception):  # any error may come from a library's own way to be pickled
         _StatePickler(SimpleNamespace(write=(total := blake2b(digest_size=7)).update), 5).dump(thing)
         return int.from_bytes(total.digest())
@@ -228,9 +228,9 @@ def foreign_checksum(thing: Any) -> int | None:
 
 
 def holds_iterator(objects: Iterable[Any]) -> bool:
-    """Return whether one of some objects is an iterator, whose place nothing can store and no checksum need show.
+    """Return whether any of `objects` is an iterator, whose position cannot be stored and may not show in a checksum.
 
-    A closed file is none, nor is one to write to.
+    Closed files and writable files do not count as iterators.
     """
     return any(isinstance(one, Iterator) and not _is_closed_or_output(one) for one in objects)
 
@@ -253,7 +253,7 @@ def generator_state(value: Any) -> Any:
 
 
 def _numpy_state(generator: Any) -> Any:
-    """Return the state of a generator of NumPy, with that of its seeds once it has spawned others from them."""
+    """Return the state of a NumPy generator, with its seed sequence's state if that has spawned children."""
     if not isinstance(generator, np.random.Generator):
         return generator.state if isinstance(generator, np.random.SeedSequence) else generator.get_state(legacy=False)
     seeds: Any = generator.bit_generator.seed_seq
@@ -282,12 +282,12 @@ def set_generator_state(generator: Any, state: Any) -> None:
 
 
 def _reseed(generator: Any, salt: int) -> None:
-    """Seed a generator by its own state and a `salt`, so that it does not repeat the numbers that it had given."""
+    """Reseed a generator from its current state and a `salt`, so that it does not repeat earlier numbers."""
     seed_generator(generator, int(digest_of([generator_state(generator), salt]), 16))
 
 
 def seed_generator(generator: Any, seed: int) -> None:
-    """Seed anything that has a `generator_state`."""
+    """Seed a random generator of NumPy, Python or PyTorch: any object for which `generator_state` gives a state."""
     if isinstance(generator, np.random.Generator):
         bits = type(generator.bit_generator)(seed)
         set_generator_state(generator, {**bits.state, "seeds": np.random.SeedSequence(seed).state})
@@ -300,7 +300,7 @@ def seed_generator(generator: Any, seed: int) -> None:
 
 
 def is_numbers(value: Any) -> bool:
-    """Return whether a value is an array of any device, or a scalar of NumPy. A file that is mapped to read is not."""
+    """Return whether `value` is an array on any device, or a NumPy scalar. A read-only memory map does not count."""
     if isinstance(value, np.memmap):
         return bool(value.flags.writeable)
     return type(value) is np.ndarray or isinstance(value, np.generic) or namespace(value) is not np
@@ -308,7 +308,7 @@ def is_numbers(value: Any) -> bool:
 
 @cache
 def is_followed(kind: type, package: str) -> bool:
-    """Return whether the attributes of a class's objects are the program's state. Its classes may be in a `package`."""
+    """Return whether the encoder descends into objects of class `kind`. Classes in `package` count as the program's."""
     if kind in (SimpleNamespace, Namespace):
         return True
     if issubclass(kind, Layer | type):
@@ -326,13 +326,13 @@ def _is_custom(kind: type, package: str) -> bool:
 
 
 class Encoder:
-    """Encodes values. Afterwards it has the `arrays`, `generators` and `foreign` objects in them, as they are.
+    """An encoder of attribute values. It collects the original `arrays`, `generators` and `foreign` objects in them.
 
     Args:
-        package: That of the program's classes, if it is installed as a library is.
-        lasting: The addresses of arrays that the program has never replaced. They will be restored in place.
-        constant: Given the path of a large container and itself, returns its contents if it is to be left out.
-        by_columns: Whether to encode so the large containers that are not left out.
+        package: The package of the program's classes, if it is installed like a library.
+        lasting: The ids of arrays that the program has never replaced. They will be restored in place.
+        constant: Given a path and the large container there, returns its `Contents` to leave it out; else None.
+        by_columns: Whether to encode by columns (columns.py) the large containers that are not left out.
     """
 
     def __init__(
@@ -350,7 +350,7 @@ class Encoder:
         self._around: set[int] = set()
 
     def encode(self, name: str, value: Any) -> Encoded:
-        """Return the value of the attribute `name`. Its arrays may share their memory with it."""
+        """Encode `value`, the attribute `name`. The result's arrays may share memory with `value`."""
         self._arrays, self._generators = dict[str, np.ndarray](), dict[str, Any]()
         is_number = type(value) in (bool, float) or (type(value) is int and abs(value) < 2**63)
         tree = self._array(name, np.array(value)) | {"as": "number"} if is_number else self._tree(name, value)
@@ -393,7 +393,7 @@ class Encoder:
         return tree
 
     def _parts(self, name: str, value: Any) -> dict[str, Any]:
-        """Return the items of a container, and the attributes of an object."""
+        """Return the tree's entries for the items of a container, and for the attributes of an object."""
         tree: dict[str, Any] = {"kind": next((one.__name__ for one in CONTAINERS if isinstance(value, one)), "object")}
         is_long = self._by_columns and isinstance(value, list | deque | dict) and len(value) >= LARGE
         if is_long and not isinstance(value, dict):
@@ -417,27 +417,27 @@ class Encoder:
         return tree
 
     def opens(self, rows: list[Any]) -> bool:
-        """Return whether all that some rows of one class hold is to be stored."""
+        """Return whether all items and attributes of `rows`, objects of one class, are to be stored."""
         kind: Any = type(rows[0])
         is_plain = is_followed(kind, self._package) and not hasattr(kind, "not_stored")
         return is_plain and not getattr(kind, "__slots__", ()) and self._around.isdisjoint(map(id, rows))
 
     def stack(self, name: str, arrays: list[Any]) -> dict[str, Any]:
-        """Return the column of some arrays or scalars of NumPy that are alike."""
+        """Encode NumPy arrays or scalars of identical shape and dtype as one stacked column."""
         self.arrays += arrays
         places = {"on_device": False, "in_place": list(map(self._lasting.__contains__, map(id, arrays)))}
         each = {"as": "scalar"} if isinstance(arrays[0], np.generic) else {}
         return {"stack": self._array(name, np.array(arrays)) | places, "each": each}
 
     def _key(self, name: str, value: Any) -> Any:
-        """Return the tree of a key or of a member of a set. It has no place to stay in, so nothing is left out."""
+        """Return the tree of a dict key or a set member. Neither is restored in place, so nothing is left out."""
         constant, self._constant = self._constant, None
         tree = self._tree(name, value)
         self._constant = constant
         return tree
 
     def _array(self, name: str, array: np.ndarray) -> dict[str, Any]:
-        """Note an array in a type that every reader of safetensors knows."""
+        """Record an array in a dtype that every safetensors reader knows, and return the array's tree."""
         while name in self._arrays:
             name += "'"
         is_number = array.dtype.kind in "biufc" or array.dtype.name in HALVES
@@ -458,7 +458,7 @@ class Encoder:
 class Contents:
     """The `checksum`, `arrays` and `foreign` objects of a container, taken level by level and class by class.
 
-    They are not `is_whole` if it has anything that needs an `Encoder`, such as a generator, or holds itself.
+    `is_whole` is False if the container holds itself, or anything that needs an `Encoder`, such as a generator.
     Plain values that are the very objects of the `earlier` contents are not read again.
     """
 
@@ -471,7 +471,7 @@ class Contents:
         self._of_bytes = None if self.arrays or self.foreign else _checksum_of_bytes(container)
 
     def are_plainly_in(self, container: Any) -> bool:
-        """Return whether a container of this process has these contents; False if a quick look cannot tell."""
+        """Return whether `container`, in this process, has these contents; False if a quick check cannot tell."""
         return self._of_bytes is not None and self._of_bytes == _checksum_of_bytes(container)
 
     def _note(self, values: Any) -> None:
@@ -531,7 +531,7 @@ def _checksum_of_bytes(container: Any) -> int | None:
 
 
 def attributes_of(value: Any) -> dict[str, Any]:
-    """Return the attributes of an object, also those in slots."""
+    """Return the attributes of an object by name, including attributes in slots."""
     has_slots = hasattr(type(value), "__slots__") and not isinstance(value, CONTAINERS)
     slots = [vars(base).get("__slots__", ()) for base in type(value).__mro__] if has_slots else []
     every = chain.from_iterable([one] if isinstance(one, str) else one for one in slots)
@@ -540,12 +540,12 @@ def attributes_of(value: Any) -> dict[str, Any]:
 
 
 class Decoder:
-    """Makes values of what an `Encoder` has returned.
+    """A decoder that rebuilds values from the results of an `Encoder`.
 
     Args:
-        package: As for the encoder.
-        xp: The module of the device to which arrays go that were on one.
-        in_place: Whether to fill the containers, objects and lasting arrays that are there, which others may hold, too.
+        package: As for `Encoder`.
+        xp: The array module for arrays that were on a device when they were encoded.
+        in_place: Whether to refill existing containers, objects and lasting arrays, which other code may refer to.
     """
 
     def __init__(self, package: str = "", xp: ModuleType = np, in_place: bool = True):
@@ -553,7 +553,7 @@ class Decoder:
         self._classes: dict[tuple[str, str], Any] = {("builtins", kind.__name__): kind for kind in CONTAINERS}
 
     def restored(self, encoded: Encoded, own: Any = MISSING) -> Any:
-        """Return a value for a place that has its `own` now. It is `MISSING` if that lacks a foreign object."""
+        """Decode a value to replace the current value `own`. Return `MISSING` if `own` lacks a foreign object."""
         tree = by_rows(encoded.tree, arrays := dict(encoded.arrays))
         return self._value(tree, own, encoded._replace(arrays=arrays))
 
@@ -577,7 +577,7 @@ class Decoder:
         return kind[tree["name"]] if tree["kind"] == "enum" else self._filled(tree, kind, own, encoded)
 
     def _class(self, module: str, name: str) -> Any:
-        """Return a class that this process has defined, and that `is_followed`; None if there is none.
+        """Find the class `name` among this process's classes that `is_followed` accepts; None if there is none.
 
         A class of the program may be in another module now, as one of `__main__` is.
         """
@@ -626,7 +626,7 @@ class Decoder:
         return own
 
     def _filled(self, tree: Any, kind: Any, own: Any, encoded: Encoded) -> Any:
-        """Return a container or an object. No constructor of the program runs for this."""
+        """Rebuild a container or an object from its `tree`, without running any constructor of the program."""
         items = self._items(tree, own, encoded)
         if tree["kind"] in ("tuple", "frozenset"):
             if any(one is MISSING for one in items):
@@ -682,19 +682,19 @@ def _subclasses(kind: type, seen: set[int]) -> Iterator[type]:
 
 
 class Attributes:
-    """Watches the names in a `space`, such as the attributes of an object, from now on.
+    """A watch that detects changes to the named values in a `space`, such as the attributes of an object.
 
     Args:
         space: The values by name.
         omitted: The names that are no state.
         package: As for `Encoder`.
-        are_weights: Whether a program that begins with other values will get these: then no arrays are left out.
+        are_weights: Whether the values go with the weights to programs that start with others: no arrays are left out.
 
     Attributes:
         first: The digest of each value as it was at first.
-        lengths: The length of each list, likewise.
-        made: The values themselves; those with arrays, whose memory they share, only if they `are_weights`.
-        foreign: The foreign objects that it had at first.
+        lengths: The initial length of each list or deque.
+        made: The encoded initial values. Values with arrays share their memory, and are kept only if `are_weights`.
+        foreign: The foreign objects in the initial values.
         known_to_change: The names that count as changed, whatever their values are.
     """
 
@@ -732,34 +732,34 @@ class Attributes:
         return None
 
     def omits(self, name: str) -> bool:
-        """Return whether a name is no state."""
+        """Return whether `name` is omitted, because it is not state."""
         return name in self._omitted
 
     def names(self) -> list[str]:
-        """Return the names that have a value now."""
+        """Return the names that are in the space now, except the omitted names."""
         return [name for name in self.space if name not in self._omitted]
 
     def encoded(self, names: Collection[str] | None = None, encoder: Encoder | None = None) -> dict[str, Encoded]:
-        """Return the values of some `names` as they are now; by default of all."""
+        """Return the encoded current values of `names`; by default, of all names."""
         encoder = encoder or Encoder(self.package, self._lasting, self._constant, not self._are_weights)
         return {name: encoder.encode(name, self.space[name]) for name in (self.names() if names is None else names)}
 
     def whole(self, name: str) -> Encoded:
-        """Return the value of a `name` with all its large containers, for a program that may begin with others."""
+        """Encode the value `name` with all its large containers, for a program that may start with other contents."""
         return Encoder(self.package, self._lasting).encode(name, self.space[name])
 
     def walked(self, names: Collection[str] | None = None) -> Encoder:
-        """Return an encoder that has met all that is in the values of some `names`; by default of all."""
+        """Return an encoder that has collected the arrays, generators and foreign objects in `names` (or in all)."""
         self.encoded(names, encoder := Encoder(self.package, (), self._constant, not self._are_weights))
         return encoder
 
     def changed(self) -> dict[str, Encoded]:
-        """Return the values that have changed."""
+        """Return the encoded values that have changed since the watch began, or are `known_to_change`."""
         now = self.encoded().items()
         return {name: one for name, one in now if name in self.known_to_change or one.digest() != self.first.get(name)}
 
     def restore(self, name: str, encoded: Encoded, xp: ModuleType = np) -> None:
-        """Give a name its stored value, if that can be made again. Arrays that were on a device go to `xp`."""
+        """Set `name` to its `encoded` value, if that can be rebuilt. Arrays that were on a device go to `xp`."""
         if name not in self._omitted:
             value = Decoder(self.package, xp).restored(encoded, self.space.get(name, MISSING))
             if value is not MISSING:
@@ -771,7 +771,7 @@ class Attributes:
             _reseed(generator, salt)
 
     def forget_traced(self) -> None:
-        """Give each name that had no arrays at first, and now has results of a module's code, its first value again."""
+        """Reset or delete each attribute that had no arrays at first and now holds a module's traced results."""
         for name in self.names():
             if name not in self.known_to_change and self.walked([name]).has_traced:
                 if name in self.made and not self.made[name].has_arrays:
@@ -786,7 +786,7 @@ def not_stored_by(thing: object) -> set[str]:
 
 
 def names_in(thing: object, setting: str) -> set[str]:
-    """Return the names in a `setting` of an object, of its class and of the bases of that."""
+    """Return all names that the attribute `setting` lists on an object, on its class and on the base classes."""
     found = set[str]()
     for holder in (thing, *type(thing).__mro__):
         with suppress(KeyError, TypeError):

@@ -1,12 +1,12 @@
-"""The attributes of custom layers among a model's weights: their arrays, and the plain values that training changes.
+"""Stores the attributes of custom layers among a model's weights: arrays, and plain values that training changes.
 
     block.mean                 an array, or a number, by the path of its attribute
     block.tables.0             one in a list
-    block.stored_attributes    JSON, as bytes: how these make the attributes of `block`; see state_encoding.py
+    block.stored_attributes    JSON, as bytes: how these form the attributes of `block`; see state_encoding.py
 
-So they travel with the weights, to checkpoints, best weights, exports and other trainers. A checkpoint has all of them.
-Its JSON says of some that only a part belongs `in_files`, which people share. If it is `in_doubt` whether the outputs
-need the rest, such a file notes that it `lacks` that.
+So the attributes go with the weights to checkpoints, best weights, exports and other trainers. A checkpoint has all.
+In its JSON, `in_files` marks the part of an attribute that goes into weight files, which people share. If it is
+`in_doubt` whether the outputs need the rest, such a file notes that it `lacks` the rest.
 """
 
 import json
@@ -27,20 +27,20 @@ FIELDS = ("tree", "arrays", "constant", "own_values")
 DAMAGE = (KeyError, TypeError, AttributeError)
 
 CHANGING = "_changing_attributes"
-"""Has the attributes of a layer that some training has changed, each as the program had made it; None if it had not.
+"""The name of a layer's dict of the attributes that training has changed, each with its initial value or None.
 
-They are stored even if the next training leaves them.
+These attributes are stored even if the next training does not change them. None means that there was no initial value.
 """
 
 BOUND = ("values", "gradients", "running", "path", "_draws_outside", CHANGING)
-"""What mpitrain sets on any layer."""
+"""The names of the attributes that mpitrain sets on any layer."""
 
 
 class Stored(NamedTuple):
-    """An attribute among the weights. One whose ranks have `own_values` by design has no `value` there.
+    """A layer's attribute as stored among the weights. If ranks differ by design (`own_values`), no `value` is stored.
 
-    `constants` name those arrays of a changing value that no training has changed. `in_files` is the tree of the part
-    that a file of weights gets; None if that is all.
+    `constants` names the arrays of a changing value that no training has changed. `in_files` is the tree of the part
+    that a weight file gets; None if the file gets the whole value.
     """
 
     value: Encoded
@@ -57,7 +57,7 @@ def holder_of(layer: Layer) -> Layer:
 
 
 def holders_in(model: Layer) -> dict[str, Layer]:
-    """Return `holder_of` each custom layer of a model, by its first path."""
+    """Return the object that holds the attributes (`holder_of`) of each custom layer, by the layer's first path."""
     found: dict[int, tuple[str, Layer]] = {}
     for path, layer in _layers_in(model, ""):
         if not is_ours(type(layer)):
@@ -66,7 +66,7 @@ def holders_in(model: Layer) -> dict[str, Layer]:
 
 
 def _layers_in(layer: Layer, path: str) -> Iterator[tuple[str, Layer]]:
-    """Do as `descendants`, but look through a trainer's wrappers."""
+    """Yield `layer` and all its descendants with their paths, looking through a trainer's wrappers."""
     while isinstance(layer, Wrapper):
         layer = layer.layer
     yield path, layer
@@ -86,13 +86,13 @@ def omitted_names(layer: Layer) -> set[str]:
 
 
 def note_changing(layer: Layer, made: Mapping[str, Encoded | None]) -> None:
-    """Note that a training has changed some attributes of a layer, which were `made` so before."""
+    """Record that training has changed some attributes of a layer. `made` has their initial values by name."""
     if made:
         vars(layer)[CHANGING] = {**made, **vars(layer).get(CHANGING, {})}
 
 
 def as_weights(path: str, attributes: Mapping[str, Stored], taken: Collection[str]) -> dict[str, np.ndarray]:
-    """Return the entries among the weights for the `attributes` of one layer. Other weights have `taken` some names."""
+    """Return the weight entries that store one layer's `attributes`. Avoid the names already `taken`."""
     found, index = dict[str, np.ndarray](), {}
     for name, (value, is_constant, own_values, constants, in_files, is_in_doubt) in attributes.items():
         keys = {}
@@ -113,7 +113,7 @@ def _as_entry(path: str, index: Mapping[str, Any]) -> dict[str, np.ndarray]:
 
 
 def _indexes(weights: Mapping[str, Any]) -> Iterator[tuple[str, dict[str, dict[str, Any]]]]:
-    """Yield the path of each layer with attributes among some weights, and the description of these by name."""
+    """Yield the path of each layer that has attributes among `weights`, and their JSON descriptions by name."""
     for key in [key for key in weights if key.rpartition(".")[2] == INDEX]:
         with parsing(f"{key}: damaged", "expected it as it was stored; leave that array unchanged", *DAMAGE):
             stored = json.loads(np.asarray(weights[key]).astype(np.uint8).tobytes())
@@ -132,7 +132,7 @@ def arrays_in(tree: Any) -> Iterator[dict[str, Any]]:
 
 
 def for_a_file(weights: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the weights of a checkpoint without the attributes that only it may hold."""
+    """Return a checkpoint's `weights` for a weight file: without the attributes that only checkpoints may hold."""
     found = dict(weights)
     for path, index in _indexes(weights):
         for name, one in [(name, one) for name, one in index.items() if "in_files" in one]:
@@ -149,7 +149,7 @@ def for_a_file(weights: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def refuse_lacking(weights: Mapping[str, Any], holders: Mapping[str, Layer] | None = None) -> None:
-    """Raise `UsageError` if the weights of a file lack an attribute that a model, of these `holders`, may need."""
+    """Raise `UsageError` if a file's `weights` lack an attribute that the layers `holders` (default: any) may need."""
     for path, index in _indexes(weights):
         for name in (name for name, one in index.items() if one.get("lacks")):
             if holders is None or (path in holders and name not in omitted_names(holders[path])):
@@ -161,7 +161,7 @@ def refuse_lacking(weights: Mapping[str, Any], holders: Mapping[str, Layer] | No
 
 
 def _stored_in(weights: Mapping[str, Any]) -> Iterator[tuple[str, str, Stored, list[str]]]:
-    """Yield each attribute among some weights: its layer's path, its name, itself, and the names of its arrays."""
+    """Yield each attribute among `weights` as (layer path, attribute name, `Stored` value, names of its arrays)."""
     for path, index in _indexes(weights):
         for name, one in index.items():
             names = {own: joined(path, key) for own, key in one["arrays"].items() if joined(path, key) in weights}
@@ -181,10 +181,10 @@ def attribute_names(weights: Mapping[str, Any]) -> set[str]:
 
 
 def take_attributes(model: Layer, weights: Mapping[str, Any], drawn: Collection[str] = ()) -> None:
-    """Give a model's custom layers the attributes among some `weights`; but not those whose parameters are all `drawn`.
+    """Load the attributes among `weights` into a model's custom layers, except layers with all parameters `drawn`.
 
     Raises:
-        UsageError: The ranks of the training had values of their own in an attribute, and have changed them.
+        UsageError: An attribute had different values on each rank, and training has changed them.
     """
     if not any(key.rpartition(".")[2] == INDEX for key in weights):
         return
@@ -203,11 +203,11 @@ def give_attributes(
     copies: Mapping[str, Any],
     keeps_shapes: bool = False,
 ) -> None:
-    """Do the work of `take_attributes` for some `holders` by path.
+    """Load the attributes among `weights` into the layers `holders`, which are given by path.
 
     Args:
-        xp: The module of the device to which arrays go that were on one.
-        own: Whether each rank will get the values that it had of its own.
+        xp: The array module for arrays that were on a device when they were stored.
+        own: Whether the caller restores the per-rank values. If not, an attribute with such values is an error.
         copies: By path, the attributes of the layers that compute in the place of the holders.
         keeps_shapes: Whether an array of another shape stays even if it is no constant, as for a new head.
     """
@@ -252,16 +252,16 @@ def _shapes(value: Encoded) -> dict[str, tuple[int, ...]]:
 
 
 def _needs_stored_arrays(given: Encoded, stored: Encoded) -> bool:
-    """Return whether a constant has other numbers than the stored one, in the same shapes.
+    """Return whether a constant attribute's arrays have the shapes of the `stored` arrays, but other contents.
 
-    With other shapes the model was built for other inputs, such as a longer sequence, and keeps its own.
+    With other shapes the model was built for other inputs, such as a longer sequence, and keeps its arrays.
     """
     pairs = ((array, np.asarray(stored.arrays[name])) for name, array in given.arrays.items())
     return _shapes(given) == _shapes(stored) and any(own.tobytes() != theirs.tobytes() for own, theirs in pairs)
 
 
 def _is_close(own: np.ndarray, stored: Any) -> bool:
-    """Return whether two arrays differ only as those of two processors or libraries do; or cannot be compared."""
+    """Return True if two arrays differ only by rounding, as between processors or libraries, or cannot be compared."""
     if stored is None or own.shape != np.shape(stored):
         return True
     if own.dtype.kind != "f":

@@ -1,11 +1,11 @@
 """The state that a custom optimiser or strategy keeps in its attributes, without having declared it.
 
-They are encoded as those of a layer are (nn/state_encoding.py). A checkpoint has the ones that differ from those of the
-start, so a setting that no step changes stays the program's. Three things are special here:
+The attributes are encoded like a layer's (nn/state_encoding.py). A checkpoint stores only attributes that changed since
+the start, so a setting that no step changes stays as the program sets it. Three things are special here:
 
     a view of the values, or of declared state     is left as the constructor has made it
-    an array like the values                       is stored as the other vectors are, so that any mesh can take it
-    an optimiser within the object                 is followed
+    an array with the shape of the values          is stored as the other vectors are, so that any mesh can take it
+    an optimiser within the object                 has its attributes encoded, too
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -36,11 +36,11 @@ OF_ONE_STEP = ("_idle", "_lags", "_lag")
 """The attributes that an update sets in built-in optimisers before a step."""
 
 UNDER_WAY = count()
-"""The checksums of what never has the same state twice."""
+"""A source of always new checksums, for iterators and pending work, which always count as changed."""
 
 
 class Holder(NamedTuple):
-    """An object of the program that works on the range `span` of a vector.
+    """A custom optimiser or strategy (`thing`) that works on the slice `span` of the parameter vector.
 
     Attributes:
         names: Returns the names of the attributes that may be state.
@@ -54,12 +54,12 @@ class Holder(NamedTuple):
 
 
 class Snapshot(Encoder):
-    """The attributes of a `holder` as they are now. The `lasting` arrays are those of the start, by their addresses.
+    """The encoded current attributes of a `holder`. `lasting` has the ids of the arrays that existed at the start.
 
     Attributes:
-        names: All attributes.
+        names: The names of all attributes.
         entries: Each attribute that has any state. Its arrays may share their memory with the holder's.
-        vectors: The arrays like the values, which the entries only name, by their paths.
+        vectors: The arrays with one element per value in the holder's span, by path. The entries only name them.
         frame: For each attribute, the parts that only a constructor can make: their paths, classes and checksums.
     """
 
@@ -114,7 +114,7 @@ def _overlap(array: Array, other: Array) -> bool:
 
 
 def _detached(value: Encoded) -> Encoded:
-    """Return a copy of a value. Arrays of zeros, as most state begins, take no memory."""
+    """Return a copy of an encoded value. Arrays of zeros, the usual initial state, take no memory in the copy."""
     arrays = value.arrays.items()
     return value._replace(
         arrays={key: one.copy() if one.any() else np.broadcast_to(one.dtype.type(), one.shape) for key, one in arrays}
@@ -122,7 +122,7 @@ def _detached(value: Encoded) -> Encoded:
 
 
 def _checksum(value: Any) -> int | None:
-    """Return a number that changes with the state of a foreign object; None if it shows none."""
+    """Return a number that changes with the state of a foreign object; None if the object has no visible state."""
     if isinstance(value, Work) or holds_iterator([value]):
         return next(UNDER_WAY)
     if callable(value) or isinstance(value, np.dtype | slice) or any(map(is_ours, type(value).__mro__)):
@@ -131,7 +131,7 @@ def _checksum(value: Any) -> int | None:
 
 
 def _has_state(tree: Any) -> bool:
-    """Return whether a tree has more than containers of views and of foreign objects that show no state."""
+    """Return whether a tree holds any state. Views, stateless foreign objects and their containers hold none."""
     if not isinstance(tree, dict):
         return True
     if tree["kind"] == "foreign":
@@ -143,9 +143,9 @@ def _has_state(tree: Any) -> bool:
 
 
 class Restorer(Decoder):
-    """Gives a `holder` of some `values` the attributes of a `Snapshot`. Vectors get their memory, but no numbers.
+    """A decoder that restores a `holder`'s attributes from a `Snapshot`. Vectors are allocated, but not filled.
 
-    If the snapshot is `of_other_shards`, an array that is no vector must have the shape that it has here.
+    If the snapshot is `of_other_shards`, any other array must be a scalar or have the shape that it has in the holder.
     """
 
     def __init__(self, holder: Holder, values: Array, of_other_shards: bool):
@@ -153,7 +153,7 @@ class Restorer(Decoder):
         self._holder, self._of_other_shards = holder, of_other_shards
 
     def restore(self, name: str, encoded: Encoded) -> None:
-        """Set the attribute of this `name` to the value that an entry of a snapshot has."""
+        """Set the holder's attribute `name` to the value `encoded`, an entry of a snapshot."""
         if (value := self.restored(encoded, vars(self._holder.thing).get(name, MISSING))) is not MISSING:
             vars(self._holder.thing)[name] = value
 
@@ -184,7 +184,7 @@ class CustomAttributes:
         self.restored = set[str]()  # the attributes that a checkpoint has set
 
     def begin(self, again: bool = False) -> None:
-        """Note what the attributes are at the start. Until a step or a resume, that can be done `again`."""
+        """Record the initial attributes. With `again`, record them anew, unless a step or a resume has happened."""
         if not self._start or (again and not (self._steps or self.restored)):
             found = (Snapshot(holder, ()) for holder in self._holders)
             self._lasting = {id(array): array for one in found for array in (*one.arrays, *one.vectors.values())}
@@ -194,13 +194,13 @@ class CustomAttributes:
                 start.entries = {name: _detached(one) for name, one in start.entries.items()}
 
     def count_step(self) -> None:
-        """Take note of a step. After steps 1, 2, 4 and so on, raise the error that a checkpoint would raise."""
+        """Count a step. After steps 1, 2, 4 and so on, raise the error that a checkpoint would raise."""
         self._steps += 1
         if self._steps.bit_count() == 1:
             self.changes()
 
     def changes(self) -> list[dict[str, Encoded]]:
-        """Return for each holder the attributes that differ from those of the start.
+        """Return for each holder the attributes that have changed since the start.
 
         Raises:
             UsageError: A resume could not restore one of them.
@@ -219,7 +219,7 @@ class CustomAttributes:
         return found
 
     def restore(self, changes: Sequence[Mapping[str, Encoded]], of_other_shards: bool) -> None:
-        """Give the holders the attributes of the start with these `changes`. Then `set_vectors` must follow."""
+        """Reset the holders to their initial attributes and apply `changes`. Call `set_vectors` afterwards."""
         self.begin()
         for number, (holder, start) in enumerate(zip(self._holders, self._start, strict=True)):
             own = changes[min(number, len(changes) - 1)] if changes else {}
@@ -232,7 +232,7 @@ class CustomAttributes:
             self.restored.update(own)
 
     def vectors(self) -> dict[str, Array]:
-        """Return the vectors by their paths; those of several holders are joined in new memory."""
+        """Return the holders' vectors by path. The parts of several holders are joined in a new array."""
         found: dict[str, Array] = {}
         for holder in self._holders:
             for path, vector in Snapshot(holder, self._lasting).vectors.items():
@@ -245,7 +245,7 @@ class CustomAttributes:
         return found
 
     def set_vectors(self, vectors: Mapping[str, Array]) -> None:
-        """Fill the holders' vectors from those of them that are among the `vectors`."""
+        """Copy each holder's span of `vectors` into the holder's writable vector with the same path."""
         for holder in self._holders:
             for path, vector in Snapshot(holder, self._lasting).vectors.items():
                 if path in vectors and getattr(vector.flags, "writeable", True):
@@ -253,7 +253,7 @@ class CustomAttributes:
 
 
 def holder_of_optimiser(optimiser: Any, span: slice) -> Holder:
-    """Describe an optimiser that works on a `span` of the values."""
+    """Return the `Holder` for an optimiser that works on a `span` of the values."""
     names: Collection[str] = list(getattr(optimiser, "own", ()))
 
     def declared() -> list[Any]:

@@ -1,7 +1,7 @@
-"""What this rank computes on, microbatch by microbatch; read ahead where it comes from files.
+"""This rank's microbatches: which samples each one has, and how they are read. Data in files are prefetched.
 
-Which samples these are depends on the number of the microbatch alone, so that reading them earlier, or beginning
-anywhere after a resume, changes no bit. Data in memory are cheaper to take when they are needed than to hand over.
+A microbatch's samples depend only on its number, so neither prefetching nor resuming at any step changes a bit.
+Data in memory are not prefetched: taking them when they are needed is cheaper than handing them over from a thread.
 """
 
 import math
@@ -48,33 +48,33 @@ from mpitrain.parallel.space.reading import SlabSamples
 from mpitrain.world import World
 
 HELD_OUT = -1
-"""Stands for the epoch in the seed of held-out samples, which are the same in every evaluation."""
+"""The stand-in for the epoch in the seed of held-out samples, which are the same in every evaluation."""
 
 COUNTED_AT_ONCE = 64
-"""Held-out graphs that are read together to count their rows."""
+"""The number of held-out graphs that are read together to count their rows."""
 
 REPEATED_BATCHES, REPEATED_SAMPLES = 3, 8
-"""If ranks have had so many different batches in common, with so many samples in all, that is no chance."""
+"""The number of distinct batches, and of samples in them, from which identical batches on ranks are an error."""
 
 THREAD_SECONDS = 2e-4
-"""About what it costs a step to start a thread and to wait for it. A quicker read is done in place."""
+"""The approximate time to start a thread and wait for it. A quicker read is done without a thread."""
 
 SPARE_SECONDS, TRIAL_SECONDS = 0.02, 2e-6
-"""How much longer reads in place may take in all before a thread takes over; and, for each step, to try them again."""
+"""The total time that direct reads may lose before a thread takes over; and the credit per step to try them again."""
 
 
 class Prefetch:
-    """`take(step)` is `read(step)`, and begins `read(step + 1)` beside the program, up to the step before `end`.
+    """A prefetcher: `take(step)` returns `read(step)`, and starts `read(step + 1)` in a thread if `step + 1 < end`.
 
         step      0         1         2
         program   read 0 compute 0 | compute 1 | compute 2 |
         beside             read 1  |  read 2   |
 
-    `background` starts a function: a world's. `read` may depend on nothing but the step, and is never running twice.
-    What a read raises, the `take` of its step raises. Steps may be taken in any order, which costs a read thrown away.
+    `background` is `World.background`. `read` must depend only on the step; two reads never run at the same time.
+    `take` raises the error of its step's read. Steps may be taken in any order, at the cost of a discarded read.
 
-    With a `clock`, it reads in place for as long as that is quicker than a thread, as for small batches of cached
-    files. A slow read in place holds up all `ranks`, so its delay counts so many times.
+    With a `clock`, `take` reads directly for as long as that is quicker than a thread, as for small batches of cached
+    files. A slow direct read holds up all ranks, so its delay is multiplied by `ranks`.
     """
 
     def __init__(
@@ -91,7 +91,7 @@ class Prefetch:
         self._begun: tuple[int, Any] | None = None  # a step, and the read that is under way
 
     def take(self, step: int) -> Any:
-        """The batch of this step."""
+        """Return the batch of `step`, and start to prefetch the next batch if that is worthwhile."""
         if self._begun is not None and self._begun[0] == step:
             (_, work), self._begun = self._begun, None
             batch = work.wait()
@@ -114,13 +114,13 @@ class Prefetch:
         return batch
 
     def wait(self) -> None:
-        """Wait for what is still being read. Nothing is running afterwards."""
+        """Wait until the background read, if any, has finished. Keep its result or error for `take`."""
         if self._begun is not None:
             with suppress(Exception):  # `take` raises it, if anybody takes that step
                 self._begun[1].wait()
 
     def close(self) -> None:
-        """Wait for what is still being read, and forget it with its error."""
+        """Wait for the background read, if any, and discard its result or error."""
         self.wait()
         self._begun = None
 
@@ -128,8 +128,8 @@ class Prefetch:
 class Dealt(NamedTuple):
     """This rank's share of a microbatch.
 
-    `samples` are its positions (n,) in the part to train on. `counts` are the samples of each rank that shares its
-    layers.
+    `samples` has the indices (n,) of its samples in the training set. `counts` has the number of samples of each rank
+    that shares layers with this rank.
     """
 
     samples: np.ndarray
@@ -137,14 +137,14 @@ class Dealt(NamedTuple):
 
 
 class Totals(NamedTuple):
-    """How many samples a step has, and how many of their targets count."""
+    """The number of samples in a step, and the number of their targets that count."""
 
     samples: int
     targets: float
 
 
 class Dealing:
-    """Cuts some samples into one share for each of so many `places`: evenly, unless a subclass knows better."""
+    """A rule that cuts samples into one share for each of `places` ranks: equal shares, unless a subclass differs."""
 
     def __init__(self, places: int):
         self.places = places
@@ -152,7 +152,7 @@ class Dealing:
         self.cut = lru_cache(256)(self._cut)
 
     def _borders(self, count: int) -> np.ndarray:
-        """Return where the share of each place begins among `count` samples, and at last `count`."""
+        """Return the index at which each place's share of `count` samples begins, followed by `count`."""
         return np.arange(self.places + 1) * count // self.places
 
     def share(self, count: int, place: int) -> range:
@@ -168,15 +168,15 @@ class Dealing:
         return batch[own.start : own.stop], tuple(len(self.share(len(batch), other)) for other in group)
 
     def largest(self, count: int) -> int:
-        """Return the length of the largest share."""
+        """Return the length of the largest share of `count` samples."""
         return int(np.diff(self.borders(count)).max())
 
 
 class Batches:
-    """Deals the samples of each step to ranks and microbatches, and reads this rank's share.
+    """The source of this rank's microbatches: it deals each step's samples to ranks and microbatches, and reads them.
 
-    The run's `epochs` have `steps` steps; it stops after `last`, which is `most` if that is less. `predictions` is the
-    number of targets of one sample, if that is known. Unless it is `fixed`, the targets of each batch are counted.
+    The run has `steps` steps in all `epochs`, and stops after `last` steps: `most`, if that is fewer. `predictions` is
+    the number of targets of one sample, if known. Unless that number is `fixed`, the targets of each batch are counted.
     """
 
     counts_whole_fields = False
@@ -195,8 +195,8 @@ class Batches:
         mesh: Mesh | None = None,
         ignored: int | None = IGNORED,
     ):
-        """Ranks of the `mesh` may share layers, and must then know how many samples the others have. `ignored` is the
-        label of targets that do not count."""
+        """Prepare to read `samples`. Ranks of the `mesh` that share layers must know each other's sample counts.
+        `ignored` is the label of targets that do not count."""
         self.samples: Any = samples
         self.mesh, self.name, self.ignored = mesh or Mesh(world), name_of(samples), ignored
         self.ranks, self.place, sides = self.mesh.size(OWN_SAMPLES), self.mesh.place(OWN_SAMPLES), self.mesh.sides
@@ -237,7 +237,7 @@ class Batches:
             self._ahead = Prefetch(world.background, self._read, self.last * microbatches, clock, world.size)
 
     def _sizes(self, global_batch: int) -> tuple[int, int]:
-        """Return the samples of a step, and the steps of an epoch."""
+        """Return the number of samples in a step, and the number of steps in an epoch."""
         count = int(self.samples.count)
         return min(global_batch, count), math.ceil(count / global_batch)
 
@@ -252,33 +252,33 @@ class Batches:
         return self._source.test_batch(part)
 
     def held_out(self, part: slice) -> Batch:
-        """Read some held-out samples; of fields that are split, this rank's slab."""
+        """Read the slice `part` of the held-out samples. Of fields that are split, read only this rank's slab."""
         if self._may_reuse and self._ahead is not None:
             self._ahead.wait()  # both may fill one buffer
         return _weighted(self._marked(self.checked(self._read_held_out(part))), self._held_out_rows)
 
     def example(self) -> Batch:
-        """Return the first held-out sample, with the shapes that it has on one rank."""
+        """Return the first held-out sample, with the shapes that it has in a run on a single rank."""
         return self.held_out(slice(0, 1)) if self.slab is None else self._held_out[0]
 
     def _marked(self, batch: Batch) -> Batch:
         return batch if self.slab is None else self.slab.marked(batch)
 
     def own_targets(self, batch: Batch, predictions: int | None) -> float:
-        """Return how many targets of a batch count on this rank. The numbers of the space ranks add up to all."""
+        """Return how many targets of a batch count on this rank. The space ranks' counts add up to the total."""
         if self.slab is not None and self.slab.cuts_targets and not self.counts_whole_fields:
             return count_targets(batch, None)
         return 0 if self.mesh.at["space"] else count_targets(batch, predictions)
 
     def numbers_in_prediction(self) -> float:
-        """Return how many numbers of the targets count as one prediction; 1 until a batch has been seen."""
+        """Return how many target values count as one prediction; 1 until a batch has been seen."""
         seen = self._of_step if self._of_step and self.slab is None else self._held_out
         return numbers_in_prediction(seen[0], self.predictions) if seen else 1
 
     def count_whole_fields(self) -> bool:
-        """Count a field of numbers as one prediction from now on, as releases to 0.3.0 did for arrays.
+        """Count a field of numbers as one prediction from now on, as releases up to 0.3.0 did for arrays.
 
-        Their loss was thus a sum over the field, and so was its gradient. Return False for other samples.
+        Loss and gradient are then sums over the field. For other samples, change nothing and return False.
         """
         if not has_targets_per_position(self.samples) or self.samples.classes is not None or schema_in(self.samples):
             return False
@@ -286,7 +286,7 @@ class Batches:
         return True
 
     def keep_padding(self) -> None:
-        """Leave padded texts at their whole length from now on, so that all ranks have one."""
+        """Stop trimming the padding of texts, so that all ranks have the same sequence length."""
         self._trims = False
 
     def _masked(self, found: Any) -> Batch:
@@ -297,11 +297,11 @@ class Batches:
         return with_target_mask(self._kept(as_batch(found, self.name)), self.ignored)
 
     def _kept(self, batch: Batch) -> Batch:
-        """Return a batch that later reads cannot change."""
+        """Return `batch`, or a copy if later reads may overwrite its arrays."""
         return copy_of(batch) if self._may_reuse else batch
 
     def checked(self, found: Any) -> Batch:
-        """Return what the samples gave as a `Batch`, whose `target_mask` says which targets count.
+        """Convert `found`, the result of reading samples, to a `Batch` whose `target_mask` marks counted targets.
 
         Padded texts lose the columns that are padding in all of them, where the mesh allows it.
         """
@@ -348,49 +348,49 @@ class Batches:
         return Totals(round(count) // self.mesh.sides["space"], targets)
 
     def _totals_of_graphs(self, together: World) -> Totals:
-        """Count graphs with named targets, and their rows. The first count of a step is that for its gradient."""
+        """Count graphs with named targets, and their rows. A step's first count weights its gradient."""
         totals = together.allreduce(np.sum([count_named_rows(one.targets) for one in self._of_step], axis=0))
         if self._named_rows is None:
             self._named_rows = totals
         return Totals(int(totals[0]), int(totals[0]))
 
     def count(self, step: int) -> int:
-        """Return the samples of all ranks in a step: fewer in the last of an epoch."""
+        """Return the number of samples in a step, over all ranks. The last step of an epoch may have fewer."""
         return min(self.global_batch, int(self.samples.count) - step % self.steps_an_epoch * self.global_batch)
 
     def stand_in(self, place: int) -> None:
-        """Train on the samples of that place from now on. Nothing is read ahead: nobody knows the next place."""
+        """Train on the share of `place` from now on. Stop prefetching, since the next place is unknown."""
         self.close()
         self._trains_as = place, range(place, place + 1)
         self._ahead = None
 
     def deal_by(self, dealing: Dealing) -> None:
-        """Cut the microbatches in this way from now on. What was read ahead is read again."""
+        """Cut microbatches into shares by `dealing` from now on. Prefetched samples are read again."""
         self.close()
         self.dealing, self._last = dealing, (None, self._last[1])
 
     def own(self, step: int) -> int:
-        """Return the samples of this replica in a step."""
+        """Return the number of samples that this replica has in a step."""
         places, count = self.mesh.size(OWN_SAMPLES[1:]), self.count(step)
         first = self._trains_as[0] // places * places
         sizes = (len(share(count, n, self.microbatches)) for n in range(self.microbatches))
         return int(sum(borders[first + places] - borders[first] for borders in map(self.dealing.borders, sizes)))
 
     def of_replicas(self, count: int | None = None, dealing: Dealing | None = None) -> np.ndarray:
-        """Return how many of `count` samples each replica gets by a `dealing`. Default: as in a whole step now."""
+        """Return how many of `count` samples each replica gets. Defaults: a full step, and the current `dealing`."""
         count, borders = count or self.global_batch, (dealing or self.dealing).borders
         total = sum(borders(len(share(count, number, self.microbatches))) for number in range(self.microbatches))
         return np.diff(np.asarray(total)[:: self.mesh.size(OWN_SAMPLES[1:])])
 
     def dealt(self, step: int, number: int) -> Dealt:
-        """Return this rank's share of a microbatch of a step, both from 0."""
+        """Return this rank's share of microbatch `number` of `step`. Both count from 0."""
         asked, last = (step, number, self._trains_as), self._last  # read once: the thread that reads ahead sets it
         if last[0] != asked:
             last = self._last = asked, self._deal(step, number)
         return last[1]
 
     def order(self, number: int) -> int:
-        """Return a number by which this rank's share of a microbatch is sorted into the global batch."""
+        """Return the sort key of this rank's share of microbatch `number` within the global batch."""
         return number * self.ranks + self.place
 
     def _deal(self, step: int, number: int) -> Dealt:
@@ -398,13 +398,13 @@ class Batches:
         return Dealt(self._samples_at(step, own), counts)
 
     def _samples_at(self, step: int, places: range) -> np.ndarray:
-        """Return the samples at some `places` of a step's global batch."""
+        """Return the indices of the samples at the positions `places` of a step's global batch."""
         epoch, position = divmod(step, self.steps_an_epoch)
         first = position * self.global_batch + places.start
         return np.array(self._order(epoch if self.reshuffles else 0)[first : first + len(places)])
 
     def take(self, step: int, number: int) -> Batch:
-        """Return the arrays of that share, for a step that has begun."""
+        """Return the arrays of this rank's share of microbatch `number`. Call `begin(step)` first."""
         if not self.fixed:
             return _weighted(self._of_step[number], self._named_rows)
         if (step, number) not in self._taken:
@@ -412,19 +412,19 @@ class Batches:
         return self._taken[step, number]
 
     def checksum(self) -> int:
-        """Return a checksum of this step's inputs, by which a model is known that writes into them."""
+        """Return a checksum of this step's inputs, to detect a model that writes into its inputs."""
         batches = self._taken.values() if self.fixed else self._of_step
         inputs = (arrays_of(one.inputs) if isinstance(one.inputs, Graph) else one.inputs for one in batches)
         arrays = [array for array in flattened(list(inputs))[0] if isinstance(array, np.ndarray)]
         return sum(zlib.crc32(array.tobytes()) for array in arrays)
 
     def read_again(self, step: int) -> None:
-        """Replace this rank's microbatches of the step that has begun by new ones from the samples."""
+        """Read this rank's microbatches of the current step again, and replace the ones that are kept."""
         self._of_step = [batch for _, _, batch in self.before(step + 1, 1)]
         self._taken = {(step, number): batch for number, batch in enumerate(self._of_step)}
 
     def before(self, step: int, count: int) -> Iterator[tuple[int, np.ndarray, Batch]]:
-        """Read this rank's microbatches of so many steps before one again. Yield each with its step and its samples."""
+        """Read this rank's microbatches of the `count` steps before `step` again; yield (step, indices, batch)."""
         self.close()
         for place in range(max(0, step - count) * self.microbatches, step * self.microbatches):
             earlier, number = divmod(place, self.microbatches)
@@ -442,12 +442,12 @@ class Batches:
         return self._read(place) if self._ahead is None else self._ahead.take(place)
 
     def close(self) -> None:
-        """Wait until nothing is being read."""
+        """Wait for the background read, if any, and discard its result."""
         if self._ahead is not None:
             self._ahead.close()
 
     def _read(self, place: int) -> Batch:
-        """Read the microbatch at that place in the run."""
+        """Read this rank's share of microbatch number `place`, counted from the start of the run."""
         step, number = divmod(place, self.microbatches)
         own, samples = self.dealt(step, number).samples, self._source
         epoch = step // self.steps_an_epoch
@@ -476,7 +476,7 @@ class PartBatches(Batches):
     """The batches of a reproducible run: each microbatch is one of a fixed number of parts, by this rank's `turns`.
 
     A program's samples are read with the global generators seeded. A thread cannot do that while the program runs. So
-    they are read ahead only until they first draw from these.
+    the samples are prefetched only until a read first draws from a global generator.
     """
 
     def __init__(self, *arguments: Any, turns: Turns, **options: Any):
@@ -533,9 +533,9 @@ class PartBatches(Batches):
 
 
 def sum_of_parts(world: World, own: Mapping[int, Any], parts: int, width: int) -> np.ndarray:
-    """Sum `width` numbers over the parts, given this rank's `own`. Collective.
+    """Sum rows of `width` numbers over all parts and ranks. `own` has this rank's rows by part number. Collective.
 
-    The bits do not depend on the ranks if each part is on one of them: the allreduce only adds zeros.
+    The bits do not depend on the ranks if each part is on a single rank: the allreduce only adds zeros.
     """
     table = np.zeros((parts, width))
     for part, row in own.items():
@@ -544,7 +544,7 @@ def sum_of_parts(world: World, own: Mapping[int, Any], parts: int, width: int) -
 
 
 class StreamBatches(Batches):
-    """The batches of a `Stream`: nothing is dealt, since each rank brings its own. Its `global_batch` is 0."""
+    """The batches of a `Stream`: nothing is dealt, since each rank reads a local batch. `global_batch` is 0."""
 
     def __init__(self, *arguments: Any, **options: Any):
         super().__init__(*arguments, **options)
@@ -560,7 +560,7 @@ class StreamBatches(Batches):
         return self._masked(self.samples.next_batch(step))
 
     def begin(self, step: int) -> None:
-        """Ask for this rank's batch, and learn the sizes of those that go through the same network. Collective."""
+        """Read this rank's batch, and gather the batch sizes of the ranks that share its model. Collective."""
         began = self.mesh.world.now()
         batch = self._next(step) if self.reading is None else self.reading(self._next, step)
         self.waits = [(began, self.mesh.world.now())]
@@ -588,7 +588,7 @@ class StreamBatches(Batches):
         return iter(())
 
     def _compare_ranks(self, batch: Batch, step: int) -> None:
-        """Raise `UsageError` if the data or the shard ranks have only ever had the same new batches. Collective.
+        """Raise `UsageError` if the data or shard ranks have had several batches, always identical. Collective.
 
         A batch that never changes, such as the points of an equation, is no fault: it is all the data.
         """
@@ -613,7 +613,7 @@ class StreamBatches(Batches):
         return self.place * self.microbatches + number
 
     def dealt(self, step: int, number: int) -> Dealt:
-        """Return numbers for the samples that no other rank has, since they seed dropout."""
+        """Return this rank's share of a microbatch. Its sample numbers seed dropout, so no other rank has them."""
         parts = [share(count, number, self.microbatches) for count in self._counts]
         own = _indices(parts[self.place - self.group.start])
         return Dealt(own * self.ranks + self.place, tuple(map(len, parts)))
@@ -624,7 +624,7 @@ def _weighted(batch: Batch, named_rows: np.ndarray | None) -> Batch:
 
 
 def name_of(samples: object) -> str:
-    """Return what messages call these samples."""
+    """Return the name of `samples` for messages: their `name` attribute, or else the name of their class."""
     return str(getattr(samples, "name", type(samples).__name__))
 
 

@@ -1,4 +1,4 @@
-"""Which samples are held out. A run must not score those that its weights were trained on, here or in another run."""
+"""Checks that no held-out sample was used to train the weights, in this run or in an earlier run."""
 
 import math
 import zlib
@@ -31,10 +31,10 @@ MARKS = 256
 """The most training samples whose checksums a run stores."""
 
 GROUPS, GROUPED = 4, 32
-"""A table's rows also have checksums of so many groups of its first columns of numbers: columns may come and go."""
+"""A table's first `GROUPED` numeric columns also get checksums, in `GROUPS` groups: columns may be added or removed."""
 
 EARLIER = 8
-"""The most runs before it whose splits a run stores."""
+"""The most earlier runs whose splits a run stores."""
 
 SEARCHED = 4096
 """The most samples of arrays whose checksums are made at once."""
@@ -47,12 +47,12 @@ def _is_loaded(samples: Any) -> bool:
 
 
 def _is_split_by_us(samples: Any) -> bool:
-    """Return whether `load` or `from_dataset` has chosen the held-out samples. A program answers for its own choice."""
+    """Return whether `load` or `from_dataset` chose the held-out samples. A custom split is the program's concern."""
     return _is_loaded(samples) or (isinstance(samples, DatasetSamples) and samples.holds_out_a_share)
 
 
 def _blocks(samples: Any, count: int, most: int) -> list[slice]:
-    """Return stretches from all over `count` samples, with about `most` samples together; fewer of large ones."""
+    """Return evenly spaced slices of `count` samples, with about `most` samples in total; fewer if they are large."""
     most = max(4, min(most, COMPARED_NUMBERS // _numbers_in(samples)))
     length, blocks = -(-min(count, most) // SAMPLES), min(SAMPLES, count, most)
     starts = np.linspace(0, count - length, blocks).astype(int).tolist()
@@ -66,7 +66,7 @@ def _numbers_in(samples: Any) -> int:
 
 
 def _inputs(samples: Any, part: slice, is_held_out: bool = True) -> np.ndarray:
-    """Return some inputs, a row for each sample; of arrays, without their normalisation. Graphs give no rows."""
+    """Return the inputs of the samples in `part`, one row each. Arrays are not normalised; graphs give no rows."""
     if isinstance(samples, Labelled):
         rows = np.asarray(samples._sources[2 * is_held_out][part])
     else:
@@ -90,8 +90,8 @@ def _is_text(samples: Any) -> bool:
 def held_out_checksum(samples: Any, count: int | None = None) -> str:
     """Return a checksum of the inputs of the first `count` held-out samples; by default, of all.
 
-    A program may compute its samples with other rounding, or scale them otherwise. So of those it covers only how they
-    compare in some columns. It is "" for a stream, for huge samples, and for those that are drawn at random.
+    A program may round or scale its samples differently next time. So for custom samples the checksum covers only how
+    neighbouring samples compare in some columns. It is "" for a stream, for huge samples, and for random samples.
     """
     if isinstance(samples, Stream) or not samples.test_count:
         return ""
@@ -123,9 +123,9 @@ def held_out_checksum(samples: Any, count: int | None = None) -> str:
 
 
 def split_of(samples: Any, earlier: Sequence[Mapping[str, Any]] = ()) -> dict[str, Any]:
-    """Return what a run stores of its samples: their counts, the `held_out_checksum`, and perhaps `marks_of` them.
+    """Return the split that a run stores: sample counts, the `held_out_checksum`, and perhaps `marks_of(samples)`.
 
-    The `earlier` splits are those of the runs that have trained its weights before.
+    `earlier` has the splits of the runs that have trained this run's weights before.
     Raise `UsageError` for held-out samples that the first evaluation would refuse.
     """
     if isinstance(samples, Labelled):
@@ -145,12 +145,12 @@ def split_of(samples: Any, earlier: Sequence[Mapping[str, Any]] = ()) -> dict[st
 
 
 def with_earlier(split: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """Return the splits of a run and of those before it."""
+    """Return a list of a run's `split` and the splits of the earlier runs that it records."""
     return [{key: one for key, one in split.items() if key != "earlier"}, *split.get("earlier", ())]
 
 
 def _names_of_features(samples: Any) -> list[str]:
-    """Return the names of the inputs of a table; none for other samples."""
+    """Return the names of a table's input features; an empty list for other samples."""
     schema = samples.schema if isinstance(samples, Labelled) else None
     if schema is None or schema.kind != "features" or not schema.columns:
         return []
@@ -165,15 +165,15 @@ def _features(samples: Any) -> int:
 
 
 def _places_of_numbers(samples: Any) -> dict[str, int]:
-    """Return where a table's columns of numbers are among its inputs, by name."""
+    """Return the index of each numeric column of a table among the input features, by column name."""
     places = {name: at for at, name in enumerate(_names_of_features(samples))}
     return {one.name: places[one.name] for one in (samples.schema.columns if places else ()) if one.kind == "number"}
 
 
 def holds_out_others(samples: Any, split: Mapping[str, Any], have_changed: bool) -> bool:
-    """Return whether samples may be held out that a run with a stored `split` has trained on.
+    """Return whether the held-out samples may include training samples of the run that stored `split`.
 
-    `have_changed` says whether the data have another fingerprint. Up to 0.7.0, a run stored only that.
+    `have_changed` says whether the data have another fingerprint. Up to 0.7.0, a run stored only the fingerprint.
     """
     is_loaded = _is_loaded(samples)
     if not split:
@@ -185,7 +185,7 @@ def holds_out_others(samples: Any, split: Mapping[str, Any], have_changed: bool)
 
 
 def _marks(samples: Any, part: slice, is_held_out: bool, columns: Any = slice(None)) -> Iterator[int]:
-    """Yield a checksum of some `columns` of each of some samples' inputs, without the padding of a text."""
+    """Yield a checksum of the input `columns` of each sample in `part`, without the padding of a text."""
     is_text = _is_text(samples)
     for row in _inputs(samples, part, is_held_out)[:, columns]:
         end = np.flatnonzero(row != row[-1]).max(initial=-1) + 1 if is_text else len(row)
@@ -195,7 +195,7 @@ def _marks(samples: Any, part: slice, is_held_out: bool, columns: Any = slice(No
 def marks_of(samples: Any, columns: Any = slice(None)) -> dict[str, Any]:
     """Return the checksums of some training samples, and the chance that two samples are equal.
 
-    If many samples repeat, the held-out ones show how often that is by chance. There are no checksums if it is often.
+    If many samples repeat, the held-out ones show how often samples match by chance. If often, return no checksums.
     """
     samples = with_middle_rows(samples)
     most = SEARCHED if isinstance(samples, Labelled) else MARKS
@@ -213,9 +213,9 @@ def marks_of(samples: Any, columns: Any = slice(None)) -> dict[str, Any]:
 
 
 def has_trained_on(world: World, samples: Any, split: Mapping[str, Any]) -> bool:
-    """Return whether a run with this `split` has trained on a good part of some held-out samples. Collective.
+    """Return whether the run that stored `split` has trained on many of the held-out `samples`. Collective.
 
-    Of a table with other inputs, all groups of columns that it still has must say so.
+    If a table's features have changed, every stored group of columns that the table still has must match.
     """
     if not split.get("groups") or split["features"] == _features(samples):
         return _has_marks(world, samples, split)
@@ -244,9 +244,9 @@ def _has_marks(world: World, samples: Any, split: Mapping[str, Any], columns: An
 
 
 def refuse_trained_on(world: World, samples: Any, split: Mapping[str, Any]) -> None:
-    """Raise `UsageError` if we hold out samples that the run of the first weights has trained on. Collective.
+    """Raise `UsageError` if mpitrain holds out many samples that the initial weights were trained on. Collective.
 
-    `split` is that run's.
+    `split` is the stored split of the run that gave these weights.
     """
 
     def is_seen(one: Mapping[str, Any]) -> bool:

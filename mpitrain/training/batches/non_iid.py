@@ -1,4 +1,4 @@
-"""--non-iid: each replica draws its batches from samples of its own (data/non_iid.py says which).
+"""--non-iid: each replica draws its batches from a separate subset of the samples (data/non_iid.py chooses it).
 
     replica 0    7 2 9 | 2 9 7 | 9 ...       its samples, in one shuffled pass after another
     replica 1    4 0 8 1 5 3 6 | 1 8 ...
@@ -23,7 +23,7 @@ from mpitrain.training.batches import Batches, Dealt
 
 
 class NonIIDBatches(Batches):
-    """The batches of replicas that have different samples, as the text `non_iid` says. Collective to make."""
+    """The batches of replicas that have different samples, by the rule `non_iid`. The constructor is collective."""
 
     def __init__(self, *arguments: Any, non_iid: str, **options: Any):
         super().__init__(*arguments, **options)
@@ -40,7 +40,7 @@ class NonIIDBatches(Batches):
         self._ticket: range | None = None  # at its own pace: the places in `_drawn` of this rank's last batch
 
     def _own_samples(self, rule: NonIID) -> np.ndarray:
-        """Deal all samples, note the `deal`, and return the samples of this rank's replica. Collective."""
+        """Assign all samples to replicas, set `deal`, and return this replica's sample indices. Collective."""
         world, count, replicas = self.mesh.world, int(self.samples.count), self._replicas
 
         def read_labels() -> np.ndarray:
@@ -82,7 +82,7 @@ class NonIIDBatches(Batches):
         return epoch * (whole * (self.steps_an_epoch - 1) + last) + position * whole
 
     def stand_in(self, place: int) -> None:
-        """Take as many samples as that place from now on, but still the next ones of this rank's own."""
+        """Take as many samples as `place` gets from now on, but still the next samples of this rank's replica."""
         super().stand_in(place)
         self._has_own_pace = True
 

@@ -1,4 +1,4 @@
-"""Whether all ranks have the same data, and by which numbers these are known."""
+"""Checks that all ranks have identical data, and the fingerprint by which a resumed run recognises its data."""
 
 import hashlib
 import math
@@ -26,16 +26,16 @@ from mpitrain.training.description.options import Options
 from mpitrain.world import World
 
 LARGE_FIELD = 1 << 18
-"""Numbers in the inputs of one sample."""
+"""A sample whose inputs have more values than this counts as a large field."""
 
 
 def _stated(targets: np.ndarray) -> np.ndarray:
-    """Return the targets of a batch; none if they follow from its inputs, and so tell nothing more of the data."""
+    """Return a batch's targets; empty ones if they follow from the inputs, and so add nothing to a checksum."""
     return np.zeros(len(targets), NO_TARGETS) if targets.dtype == np.dtype([(SAME_TEXT, np.uint32)]) else targets
 
 
 def _sums(batch: Any, name: str, by_place: bool = False) -> list[float]:
-    """Return the sum of the absolute values of each array of a batch; `by_place`, later samples weigh more."""
+    """Return the sum of the absolute values of each array of a batch. If `by_place`, later samples weigh more."""
     inputs, targets, *_ = as_batch(batch, name)
     inputs = arrays_of(inputs) if isinstance(inputs, Graph) else inputs
     arrays = [
@@ -46,9 +46,9 @@ def _sums(batch: Any, name: str, by_place: bool = False) -> list[float]:
 
 @contextmanager
 def _seeded(options: Options, reached: list[Any]) -> Iterator[None]:
-    """Let samples be read with the same random numbers each time, and on each rank. Put the generators back.
+    """Seed the random generators identically on each rank and each time, and restore them after the `with` block.
 
-    These are the global generators, and those among the objects that are `reached` from the samples.
+    This covers the global generators, and the generators among the objects that are `reached` from the samples.
     """
     generators = Generators(reached)
     try:
@@ -64,11 +64,10 @@ def _generators_of(samples: Any) -> list[Any]:
 
 
 def known_by(world: World, samples: Any, mesh: Mesh | None, options: Options) -> tuple[float, ...]:
-    """Return some numbers by which the data are known. Raise `UsageError` if they differ between ranks, which would
-    train on what others hold out.
+    """Return counts and sums that identify the data. Raise `UsageError` if they differ between ranks. Collective.
 
-    Held-out samples are normalised by all of those to train on, so that they tell of both. The space ranks of a
-    `mesh` each read only their slab of files.
+    With different data, one rank would train on samples that another holds out. Held-out samples are normalised by all
+    training samples, so their sums reflect both sets. The space ranks of a `mesh` each read only their slab of files.
     """
     sums, generators = [], _generators_of(samples)
     slab = SlabSamples.of(samples, mesh) if mesh is not None and getattr(samples, "streamed", False) else None
@@ -103,16 +102,16 @@ def known_by(world: World, samples: Any, mesh: Mesh | None, options: Options) ->
 
 
 def with_middle_rows(samples: Any) -> Any:
-    """Return samples of large fields so that only their middle row is read; others as they are."""
+    """Return a view of `samples` that reads only the middle row of large fields; return other samples unchanged."""
     if isinstance(samples, Labelled) and math.prod(samples.shape) > LARGE_FIELD:
         return samples._slab(range(samples.shape[0] // 2, samples.shape[0] // 2 + 1)) or samples
     return samples
 
 
 def fingerprint(samples: Any, shown: tuple[float, ...], options: Options, whole: bool = False) -> str:
-    """Return a checksum of the data: of the numbers that are `shown` of them, and of some 256 targets from all over.
+    """Return a checksum of `shown`, the result of `known_by`, and of up to 256 evenly spaced samples' targets.
 
-    Of large fields only the middle row is read. Runs of 0.4.0 and before have read them `whole`.
+    Of large fields only the middle row is read, unless `whole`, as in runs of 0.4.0 and before.
     """
     samples = samples if whole else with_middle_rows(samples)
     digest = hashlib.sha256(" ".join(f"{number:.4g}" for number in shown).encode())
@@ -137,7 +136,7 @@ def fingerprint(samples: Any, shown: tuple[float, ...], options: Options, whole:
 
 
 def data_differ(world: World, samples: Any, shown: tuple[float, ...], checksum: str, options: Options) -> bool:
-    """Return whether rank 0's samples have another `fingerprint` than a stored `checksum`, if any. Collective."""
+    """Return whether a stored `checksum` exists and differs from the `fingerprint` of rank 0's samples. Collective."""
     differ = (
         world.rank == 0
         and checksum

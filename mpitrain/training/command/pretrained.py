@@ -1,4 +1,4 @@
-"""Runs of a published model: `--model` names a folder, or a model on the Hugging Face hub.
+"""Runs of a pretrained model: `--model` names a folder, or a model on the Hugging Face hub.
 
 Rank 0 fetches the model, and all ranks open its files. The run keeps a copy of all but the weights in `pretrained/`, so
 that it continues, predicts and exports without the original.
@@ -31,15 +31,15 @@ from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.world import World
 
 TOKENS_AT_ONCE = 2048
-"""By default a rank takes no more in one microbatch: each needs a megabyte or so, with its logits."""
+"""The default limit on a rank's tokens in one microbatch: each token needs about a megabyte, with its logits."""
 
 FEWEST_STEPS, MOST_EPOCHS = 100, 20
-"""Few samples get more epochs: a new head, and the running statistics of batch norm, need some 60 steps."""
+"""Limits for adding epochs on small data sets: a new head and batch norm's running statistics need some 60 steps."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class PublishedConfig(Config):
-    """The options of a run, with the `published` model that they name. `ranks` train it."""
+    """The options of a run, with the pretrained model that they name (`published`) and the number of `ranks`."""
 
     has_fetched_model: ClassVar[bool] = True
 
@@ -48,7 +48,7 @@ class PublishedConfig(Config):
 
     @classmethod
     def of(cls, config: Config, published: Published, ranks: int = 1) -> "PublishedConfig":
-        """Return these options with their model."""
+        """Return the options `config` together with the pretrained model `published`."""
         return cls(**config.values(), published=published, ranks=ranks)
 
     @property
@@ -67,7 +67,7 @@ class PublishedConfig(Config):
         return network_for(task.name)(published, classes, *options)
 
     def task_for(self, samples: DescribedSamples) -> ModelTask:
-        """Return what the model learns from these samples."""
+        """Return the task that the model learns from `samples`."""
         return task_of(samples.kind, self.published.family.takes, schema_in(samples))
 
     def for_reader(self, **more: Any) -> Any:
@@ -100,7 +100,7 @@ class PublishedConfig(Config):
 
 
 def with_model(world: World, config: Config, run: Path | None = None, signals: Signals | None = None) -> Config:
-    """Return the options with the published model that they name, if any; that of a saved `run`. Collective."""
+    """Return `config` with the pretrained model that it names, if any: fetched, or a saved `run`'s copy. Collective."""
     if not config.is_published:
         return config
     if run is not None:
@@ -126,7 +126,7 @@ def with_model(world: World, config: Config, run: Path | None = None, signals: S
 
 
 def _starting(config: Config, published: Published, ranks: int = 1) -> PublishedConfig:
-    """Return the options of a new run with their model. With --init-weights, its head is tied if that run's was."""
+    """Return a new run's options with the pretrained model. Untie the head if the --init-weights run's was untied."""
     if config.init_weights is not None:
         path = Path(config.init_weights)
         earlier = RunFolder(path if path.is_dir() else path.parent).pretrained
@@ -136,7 +136,7 @@ def _starting(config: Config, published: Published, ranks: int = 1) -> Published
 
 
 def with_model_of(config: Config, run: Path, ranks: int = 1) -> Config:
-    """Return the options of a `run` with its own copy of their published model, if they name one."""
+    """Return `config` with the `run`'s copy of the pretrained model, if `config` names a pretrained model."""
     if not config.is_published:
         return config
     folder = RunFolder(run).pretrained

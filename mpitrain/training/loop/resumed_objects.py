@@ -1,10 +1,10 @@
-"""What a resume gives back to a callback without a `state` of its own, to a loss and to a schedule.
+"""Restores the attributes of losses, schedules and callbacks without a `state` when a run resumes.
 
-They get what the training has changed, and keep what the program sets now. Some of that no checkpoint can hold:
+Values that training changed are restored; the others stay as the program sets them. No checkpoint can hold these:
 
     opened      a file, a thread or the like          the program opens it again
     replaced    an object that a step has assigned    refused if it is used before a step assigns the next one
-    lost        one that was changed in its place     refused at the resume
+    lost        an object that was changed in place   refused at the resume
 """
 
 import time
@@ -39,11 +39,11 @@ from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.world import World
 
 LONGEST_BUDGET = 7 * 24 * 3600.0
-"""How many seconds a deadline may lie ahead of `time.time()`."""
+"""The most seconds by which a value may be ahead of `time.time()` and still count as a deadline."""
 
 
 class LostAtResume:
-    """Stands for an object that no checkpoint could store. Any use of it raises `UsageError` with a `message`."""
+    """A placeholder for an object that no checkpoint could store. Any use raises `UsageError` with `message`."""
 
     def __init__(self, message: str):
         self._message = message
@@ -59,10 +59,10 @@ class LostAtResume:
 
 
 class KeptAttributes:
-    """Tells what `on_start` and the steps make of the attributes in a `watch`.
+    """A record of how `on_start` and the training steps change the attributes in a `watch`.
 
-    They may hold models, of which it skips the `trained` layers and their optimisers, by id. Of the objects of
-    libraries, it compares those that `is_compared` is true for.
+    The attributes may hold models. `trained` has the ids of the trained layers and their optimisers, which are skipped.
+    An object of a library is checked for changes only if `is_compared` returns True for it.
 
     Attributes:
         forms: The tree of each value as the program has made it, before a step or a resume has changed it.
@@ -84,18 +84,18 @@ class KeptAttributes:
         self.before_start()
 
     def _forms(self, values: Mapping[str, Encoded]) -> dict[str, Any]:
-        """Return the trees of some `values`. That of a long list, which the watch leaves out, is only its length."""
+        """Return the trees of `values`. A long list that the watch leaves out is described only by its length."""
         space = self.watch.space
         long = (name for name, one in values.items() if one.is_foreign and isinstance(space[name], list))
         lengths = {name: {"kind": "list", "shape": [len(space[name])]} for name in long}
         return {name: self._secrets.noted(by_rows(one.tree, {}), name) for name, one in values.items()} | lengths
 
     def before_start(self) -> None:
-        """Note the objects that `on_start` will find."""
+        """Record the object in each attribute before `on_start` runs."""
         self._values = dict(self.watch.space)
 
     def after_start(self) -> None:
-        """Note what `on_start` has left."""
+        """Record the attributes' values and checksums after `on_start` has run."""
         watch, now = self.watch, self.watch.encoded()
         foreign = {name: watch.walked([name]).foreign for name in watch.names()}
         self.opens = any(self._is_new(one) for some in foreign.values() for one in some)
@@ -108,12 +108,12 @@ class KeptAttributes:
         self._models = {name: Encoder().encode(name, one).digest() for name, one in self._arrays_of_models().items()}
 
     def note_checksums(self) -> None:
-        """Compare the objects of libraries from now on with what they hold now."""
+        """Record the current checksums of library objects as the reference for later comparisons."""
         self._tables = {name: self._checksums(self.watch.walked([name]).foreign) for name in self.watch.names()}
 
     @contextmanager
     def noting_times(self) -> Iterator[None]:
-        """Note the attributes that get what a clock shows meanwhile, or a deadline. No later start can use these."""
+        """Record the attributes that the block sets to a clock reading or a deadline: stale after a resume."""
         before, began = dict(self.watch.space), clocks()
         yield
         for name, value in list(self.watch.space.items()):
@@ -124,12 +124,12 @@ class KeptAttributes:
         return name in self._times and self.watch.space.get(name, MISSING) is self._times[name][0]
 
     def times(self) -> dict[str, Encoded]:
-        """Return the times that only the steps set, each with its clock and what that showed then."""
+        """Return the time attributes that only the steps set, each with its clock and that clock's reading then."""
         names = [name for name in self.watch.names() if self._is_time(name) and not self._values.get(name)]
         return {name: Encoder().encode(name, self._times[name]) for name in names}
 
     def restore_time(self, name: str, stored: Encoded) -> None:
-        """Set one of the `times` as if its hook were called now, unless the program has set it."""
+        """Restore a time attribute, shifted as if its hook were called now, unless the program has set it."""
         value, clock, then = Decoder().restored(stored)
         if not self.watch.space.get(name) and not self.watch.omits(name):
             now = clocks()[clock]
@@ -137,12 +137,12 @@ class KeptAttributes:
             self._times[name] = self.watch.space[name], clock, now
 
     def _is_new(self, foreign: Any) -> bool:
-        """Return whether a foreign object was made since the start. The run and its trainer are there at each."""
+        """Return whether a foreign object was made since the start. Run, trainer, world and `trained` never are."""
         is_ours = isinstance(foreign, Run | BaseTrainer | World) or id(foreign) in self._trained
         return id(foreign) not in self._known and not is_ours
 
     def unstorable(self) -> dict[str, str]:
-        """Return the attributes that a later start would lack, each with its kind: opened, replaced or lost."""
+        """Return the attributes that a resumed run would lack, each with its kind: opened, replaced or lost."""
         found: dict[str, str] = {}
         for name in self.watch.names():
             value, foreign = self.watch.space[name], self.watch.walked([name]).foreign
@@ -161,7 +161,7 @@ class KeptAttributes:
         return found
 
     def still_closed(self) -> list[str]:
-        """Return those of the `unopened` attributes that have no foreign object."""
+        """Return the names of the `unopened` attributes that still hold no foreign object, such as a file."""
         return [name for name in self.unopened if name not in self.watch.space or not self.watch.walked([name]).foreign]
 
     def _holds_any(self, value: Any, objects: list[Any]) -> bool:
@@ -171,7 +171,7 @@ class KeptAttributes:
         return False
 
     def _checksums(self, foreign: list[Any]) -> dict[int, int | None]:
-        """Return the checksums of those `foreign` objects that are compared, by their ids."""
+        """Return the checksums, by id, of the known and untrained `foreign` objects that `is_compared` selects."""
         known = (one for one in foreign if id(one) in self._known and id(one) not in self._trained)
         return {id(one): foreign_checksum(one) for one in known if self._is_compared(one)}
 
@@ -189,12 +189,12 @@ class KeptAttributes:
         return found
 
     def models(self) -> dict[str, Encoded]:
-        """Return the arrays of those models that the steps have changed, such as a moving average."""
+        """Return the arrays of the models that no trainer trains but the steps changed, such as a moving average."""
         now = {name: Encoder().encode(name, one) for name, one in self._arrays_of_models().items()}
         return {name: one for name, one in now.items() if one.digest() != self._models.get(name)}
 
     def restore_model(self, name: str, stored: Encoded) -> None:
-        """Write the arrays of one of the `models` into the model that the program has now."""
+        """Copy the `stored` arrays, an entry of `models()`, into the model that attribute `name` holds now."""
         own = self._arrays_of_models().get(name, {})
         for key, array in Decoder(in_place=False).restored(stored, own).items():
             if key in own and own[key].shape == array.shape:
@@ -205,7 +205,7 @@ class KeptAttributes:
         return [name for name in self._started if name not in self.watch.space and isinstance(self.watch.space, dict)]
 
     def changed(self) -> tuple[dict[str, Encoded], dict[str, Encoded]]:
-        """Return the values that the steps have changed, and those that only `on_start` has, but for secrets."""
+        """Return the values that the steps changed, and the values that only `on_start` changed; without secrets."""
         watch, by_steps, by_start = self.watch, {}, {}
         for name, one in watch.encoded([name for name in watch.names() if not self._is_time(name)]).items():
             if (digest := one.digest()) != self._started.get(name) or name in watch.known_to_change:
@@ -219,19 +219,19 @@ class KeptAttributes:
         return self._started.get(name) == self.watch.first.get(name)
 
     def merged(self, name: str, stored: Encoded, form: Any) -> Encoded:
-        """Return a `stored` value without the parts that are the program's to say. It began with the tree `form`."""
+        """Merge a `stored` value with the program's current settings. `form` is the value's tree before training."""
         own = Encoder(self.watch.package).encode(name, self.watch.space.get(name))
         tree = by_rows(stored.tree, arrays := dict(stored.arrays))
         return stored._replace(tree=_merged(tree, form, own.tree), arrays=arrays)
 
 
 def is_moving(thing: Any) -> bool:
-    """Return whether an object is an iterator, and no cursor of a database."""
+    """Return whether an object is an iterator other than a database cursor."""
     return holds_iterator([thing]) and not hasattr(thing, "execute")
 
 
 def _has_values(tree: Any) -> bool:
-    """Return whether the tree of a value has anything but foreign objects, and the containers that hold them."""
+    """Return whether a value's tree has anything besides foreign objects and the containers that hold them."""
     if not isinstance(tree, dict):
         return True
     if "items" in tree:
@@ -240,7 +240,7 @@ def _has_values(tree: Any) -> bool:
 
 
 def is_of_library(thing: Any) -> bool:
-    """Return whether a foreign object `holds_numbers`, or is an installed library's and no function: a sampler, say."""
+    """Return whether a foreign object `holds_numbers`, or is a non-callable object of a library, such as a sampler."""
     is_object = not (callable(thing) or isinstance(thing, np.memmap))
     return holds_numbers(thing) or (is_object and owner_of(type(thing)) is Owner.LIBRARY)
 
@@ -255,12 +255,12 @@ def holds_numbers(thing: Any) -> bool:
 
 
 def clocks() -> tuple[float, ...]:
-    """Return what Python's clocks show."""
+    """Return the current readings of `time.time`, `time.monotonic` and `time.perf_counter`."""
     return time.time(), time.monotonic(), time.perf_counter()
 
 
 def clock_of(value: Any, began: tuple[float, ...]) -> int | None:
-    """Return which of the `clocks` has shown a value since they showed `began`, or has it as a deadline; else None."""
+    """Return the index of the clock of which `value` is a reading since `began`, or a deadline; else None."""
     if not (seconds := _seconds(value)):
         return None
     ends = (began[0] + LONGEST_BUDGET, *clocks()[1:])
@@ -270,14 +270,17 @@ def clock_of(value: Any, began: tuple[float, ...]) -> int | None:
 
 
 def _seconds(value: Any) -> float | None:
-    """Return a value as a clock might have shown it; None if none has."""
+    """Return `value` in seconds if it could be a clock reading (a datetime, or a fractional float); else None."""
     if type(value) is datetime and 1970 < value.year < 9999:
         return value.timestamp() + 1e-6  # it was rounded down
     return value if type(value) is float and not value.is_integer() else None
 
 
 def _merged(stored: Any, first: Any, own: Any) -> Any:
-    """Return a `stored` tree with the `own` settings that it has as at `first`, and own arrays of a new size."""
+    """Merge the `stored` tree with the program's current tree `own`; `first` is the tree before training.
+
+    Settings that training did not change keep their current values. So do arrays and lists that only `own` resizes.
+    """
     if stored == first and _is_setting(stored):
         return _left_alone(own)
     if not all(isinstance(one, dict) and one["kind"] == stored["kind"] for one in (stored, first, own)):
@@ -301,14 +304,14 @@ def _merged_parts(stored: dict[Any, Any], first: dict[Any, Any], own: dict[Any, 
 
 
 def _is_setting(tree: Any) -> bool:
-    """Return whether a tree is a plain value, or a sequence of such."""
+    """Return whether a tree is a plain value, or a sequence of plain values."""
     if not isinstance(tree, dict) or tree["kind"] in ("text", "enum"):
         return True
     return tree["kind"] in ("list", "tuple") and all(map(_is_setting, tree["items"]))
 
 
 def _left_alone(own: Any) -> Any:
-    """Return a tree that restores nothing in the place of the value whose tree is `own`."""
+    """Return a tree that, when restored, leaves the current value unchanged. `own` is that value's tree."""
     if not isinstance(own, dict):
         return own
     return own | {"name": ""} if own["kind"] == "array" else {"kind": "foreign", "class": own["class"]}

@@ -1,1 +1,1 @@
-"""Passes without a backward: evaluation.py scores the held-out samples, and prediction.py computes outputs."""
+"""Forward-only passes: evaluation.py scores the held-out samples, and prediction.py computes outputs."""

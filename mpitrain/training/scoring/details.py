@@ -1,4 +1,4 @@
-"""What a held-out score is worth: what guessing gets, and the results for each class or target.
+"""The details of a held-out score: the baseline's score, and the results for each class or target.
 
 The details are plain values, as summary.json holds them; docs/reference/runs-and-checkpoints.md lists their keys.
 The definitions are scikit-learn's. A value that is not defined, such as the precision of a class that is never
@@ -22,16 +22,16 @@ from mpitrain.training.scoring.tallies import MOST_CLASSES, NO_FIELD, Classes, N
 Details = dict[str, Any]
 
 MOST_TARGETS = 12
-"""With more, the targets are not listed one by one."""
+"""The most targets that the details list one by one. With more targets, none is listed."""
 
 CLEAR_POINTS = 0.02
-"""An accuracy that is less far above guessing must halve the errors of guessing to beat it clearly."""
+"""The gain in accuracy that clearly beats the baseline. A smaller gain must halve the baseline's errors."""
 
 CLEAR_SHARE = 0.05
-"""The share of the squared error of guessing, or of its loss for tokens, that a network must remove."""
+"""The fraction of the baseline's squared error (for tokens, of its loss) that a model must remove to beat it."""
 
 MOST_SIDE = 96
-"""Pixels on each side of the picture of a field. A field of one dimension keeps `MOST_POINTS_OF_LINE`."""
+"""The most pixels on each side of a field's picture. A one-dimensional field keeps up to `MOST_POINTS_OF_LINE`."""
 
 MOST_POINTS_OF_LINE = 512
 
@@ -116,7 +116,7 @@ def _of_numbers(tally: Numbers, rmse: float, names: Sequence[str]) -> Details:
 
 
 def _guess_of_numbers(tally: Numbers) -> tuple[str, np.ndarray]:
-    """Return how numbers are guessed, and the sum of the squared errors of that guess for each target."""
+    """Return a description of the regression baseline, and its sum of squared errors for each target."""
     if tally.layout[0] == NO_FIELD:
         return "always the mean", tally.spreads
     counts, _, spreads = tally.cells
@@ -128,7 +128,7 @@ def _guess_of_numbers(tally: Numbers) -> tuple[str, np.ndarray]:
 
 
 def _of_tokens(tally: Tokens, score: Score, loss: float) -> Details:
-    """Guess each token by its frequency among all others, with one added to each count (Laplace's rule)."""
+    """Return the details for tokens. The baseline is a token's frequency among all others, with Laplace smoothing."""
     count, seen = tally.targets.sum(), tally.targets[tally.targets > 0]
     guessed = -(seen * np.log(seen / (count - 1 + len(tally.targets)))).sum() / count
     return {
@@ -168,7 +168,7 @@ def with_forecast(
 def _picture(forecast: Forecast, batch: Batch, output: np.ndarray, scaling: Scaling) -> Details | None:
     """Return truth and prediction of the first target at the last lead time, at a few evenly spaced pixels.
 
-    Of a volume it is the middle slice of the first axis. None if the sample is no field, or the output is not like it.
+    A volume gives the middle slice of its first axis. None if the sample is no field, or the output has another shape.
     """
     truth = batch.targets
     space = truth.shape[1 : -1 if forecast.rollout == 1 else -2]
@@ -189,7 +189,7 @@ def _mean(values: np.ndarray) -> float:
 
 
 def _plain(value: Any) -> Any:
-    """Return the same in the types of JSON, with None for what is not finite."""
+    """Convert `value` to JSON types, with None for NaN and infinity."""
     if isinstance(value, np.ndarray | np.generic):
         value = value.tolist()
     if isinstance(value, dict):

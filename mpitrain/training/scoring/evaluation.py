@@ -1,4 +1,4 @@
-"""Passes without a backward, on any mesh: results on the held-out samples, and outputs for a program's inputs."""
+"""Forward-only passes on any mesh: evaluation on the held-out samples, and prediction for a program's inputs."""
 
 import json
 import math
@@ -43,15 +43,15 @@ from mpitrain.training.weights.learner_state import HasLearners, LearnerState
 from mpitrain.world import Work, World
 
 EVALUATED_AT_ONCE = 64
-"""Samples; fewer if each has many predictions, of which then `PREDICTED_AT_ONCE`."""
+"""Samples in an evaluation's microbatch; fewer if their predictions would exceed `PREDICTED_AT_ONCE`."""
 
 PREDICTED_AT_ONCE = 1024
 
 LARGE = 10_000_000
-"""Parameters. A larger network takes no more samples at once than in training, so it needs no more memory."""
+"""A model with more parameters evaluates no more samples at once than it trains on, so it needs no more memory."""
 
 Dealt = Iterator[tuple[int, Callable[[], Microbatch]]]
-"""For each microbatch of a rank: its part, and a function that makes it, which may read its samples."""
+"""A rank's microbatches: for each, its part number and a function that makes it and may read its samples."""
 
 
 class EvaluationCutShort(BaseException):
@@ -70,9 +70,9 @@ class Evaluation(_LossAndScore):
         loss: The mean loss over the targets that count, plus the `terms`.
         score: The task's main result, such as an accuracy.
         metrics: All results by name: "loss", the score's key, each of the task's metrics, and the `terms`.
-        terms: By name, what modules add to the loss: the mean over the samples.
+        terms: The terms that modules add to the loss, by name; each is a mean over the samples.
         expert_loads: For each mixture of experts, by its path, the number of tokens that each expert got.
-        own: Where replicas have models of their own, the `mean` and the `worst` of their scores; else None. The other
+        own: If the replicas' models differ, the `mean` and the `worst` of their scores; else None. The other
             results are then those of the mean of all models.
     """
 
@@ -92,7 +92,7 @@ class Evaluation(_LossAndScore):
 
     @property
     def main(self) -> str:
-        """The name under which `metrics` have the `loss`: for a `StepTrainer` that need not be "loss"."""
+        """The key of the `loss` in `metrics`. For a `StepTrainer` the key need not be "loss"."""
         return "loss" if "loss" in self.metrics else next(iter(self.metrics), "loss")
 
     def details(self, trainer: HasLearners) -> Details | None:
@@ -102,7 +102,7 @@ class Evaluation(_LossAndScore):
             trainer: The trainer that has made this evaluation.
 
         Returns:
-            The same on all ranks. None for a task with a score of your own, or with none, unless it is a forecast.
+            The details, identical on all ranks. None if the task has a custom score or no score, and is no forecast.
         """
         learner = trainer._main
         if self._tallies is None or (self._tallies.kind is None and self._lead_times is None):
@@ -121,7 +121,7 @@ class Evaluation(_LossAndScore):
 
 
 def evaluate(trainer: HasLearners) -> Evaluation:
-    """Do the work of `Trainer.evaluate`."""
+    """Evaluate the model on the held-out samples, and each replica's model if the replicas differ. Collective."""
     learner = trainer._main
     evaluation = _evaluate(trainer)
     if not learner.strategy.alike and math.isfinite(evaluation.loss):
@@ -130,9 +130,10 @@ def evaluate(trainer: HasLearners) -> Evaluation:
 
 
 def _evaluate(trainer: HasLearners, some: Sequence[range] = (), alone: bool = False) -> Evaluation:
-    """Return the results on the held-out samples. Of only `some`, only loss and score; NaN if no target counts.
+    """Return the results on the held-out samples. Collective.
 
-    A replica that is `alone` takes all these samples, with the model that it has. Collective.
+    Given `some` ranges of samples, return only their loss and score; NaN if no target counts.
+    If `alone`, each replica evaluates all these samples with its local model.
     """
     learner = trainer._main
     samples, batches, task = learner.samples, learner.batches, learner.task
@@ -163,7 +164,7 @@ def _evaluate(trainer: HasLearners, some: Sequence[range] = (), alone: bool = Fa
         return learner.replica.loss(output, batch, 1.0, training=False, predictions=predictions)
 
     def in_whole_batches() -> Dealt:
-        """Yield the microbatches of one batch after another. When one is through, the first replica scores it."""
+        """Yield the microbatches batch by batch. The first replica scores each batch once it is complete."""
         size, sharing = batches.global_batch or samples.test_count, learner.mesh[OWN_SAMPLES]
         for start in range(0, held_out, size):
             window, pieces = range(start, min(start + size, held_out)), Pieces()
@@ -206,7 +207,7 @@ def _keep(pieces: Pieces, part: int, output: Any, batch: Batch, call: Call) -> S
 
 
 def _first_field(trainer: HasLearners) -> tuple[Batch, np.ndarray]:
-    """Return the first held-out sample, and the network's output for it; both normalised. Collective."""
+    """Return the first held-out sample, and the model's output for it; both normalised. Collective."""
     learner = trainer._main
     batch = learner.batches.checked(learner.samples.test_batch(slice(0, 1)))
     with learner.statistics_kept():
@@ -214,7 +215,7 @@ def _first_field(trainer: HasLearners) -> tuple[Batch, np.ndarray]:
 
 
 def predict(trainer: HasLearners, inputs: Any, mask: Any, scaling: Scaling | None = None) -> Any:
-    """Do the work of `Trainer.predict`, by default with the trainer's `scaling`."""
+    """Return the model's outputs for raw `inputs`, by default with the trainer's `scaling`. Collective."""
     learner = trainer._main
     scaling = learner.scaling if scaling is None else scaling
     raw, replica, batches = RawInputs.on_all(learner.world, inputs, mask), learner.replica, learner.batches
@@ -246,7 +247,7 @@ def predict(trainer: HasLearners, inputs: Any, mask: Any, scaling: Scaling | Non
 
 
 class _TrainerInference(Inference):
-    """The forward passes of a `trainer`, which a signal may end. `nested` nests arrays as its model's outputs are."""
+    """A trainer's forward passes, which a signal may end. `nested` gives arrays the structure of the outputs."""
 
     def __init__(self, trainer: HasLearners):
         learner = trainer._main
@@ -266,7 +267,7 @@ class _TrainerInference(Inference):
 
 
 def _in_plain_containers(outputs: Any) -> Any:
-    """Return the same arrays in plain tuples, lists and dicts: a program's classes may not be picklable."""
+    """Return the `outputs` in plain tuples, lists and dicts: a program's classes may not be picklable."""
     if isinstance(outputs, dict):
         return {key: _in_plain_containers(part) for key, part in outputs.items()}
     if isinstance(outputs, tuple | list):
@@ -275,10 +276,10 @@ def _in_plain_containers(outputs: Any) -> Any:
 
 
 def _run(trainer: HasLearners, microbatches: Dealt, alone: bool) -> list[tuple[int, list[float]]]:
-    """Pass the microbatches through the network; return the part of each, and its sums of loss and score. Collective.
+    """Run the microbatches through the model; return each one's part number and sums of loss and score. Collective.
 
-    Between two of them the ranks compare their `trainer._asked_to_end()`, if `fit` has set it. If it is true on any
-    rank, all raise `EvaluationCutShort`, with the trainer as it was before. If `alone`, no mean of the models is taken.
+    Between microbatches the ranks compare `trainer._asked_to_end()`, if `fit` has set it. If it is true on any rank,
+    all raise `EvaluationCutShort` and leave the trainer unchanged. If `alone`, the replicas' models are not averaged.
     """
     learner = trainer._main
     world, asked_to_end = learner.world, trainer._asked_to_end
@@ -314,10 +315,10 @@ def _microbatches(
     loads: dict[str, Array],
     alone: bool = False,
 ) -> Dealt:
-    """Deal a `window` of the held-out samples, and yield this rank's microbatches with their parts; as many on all.
+    """Yield this rank's microbatches of a `window` of held-out samples, each with its part number.
 
-    `finish` gets the part and the output of each. `loads` count the tokens of experts. If `alone`, each replica gets
-    the whole window.
+    All ranks yield equally many. `finish` gets the part number and the output of each microbatch. `loads` counts the
+    tokens of each expert. If `alone`, each replica gets the whole window.
     """
     learner = trainer._main
     batches, replica, count = learner.batches, learner.replica, len(window)
@@ -359,7 +360,7 @@ def _fixed_parts(learner: LearnerState) -> int:
 
 
 def _at_once(learner: LearnerState, pixels: int = 0) -> int:
-    """Return how many samples a rank takes at once. They have so many `pixels`, or those of the held-out ones."""
+    """Return how many samples a rank computes at once. Each has `pixels` pixels, or a held-out sample's if more."""
     batches, pixels = learner.batches, max(pixels, learner.batches.pixels)
     in_step = math.ceil(batches.dealing.largest(batches.global_batch) / batches.microbatches)  # 0 if unknown
     if parts := _fixed_parts(learner):
@@ -372,7 +373,7 @@ def _at_once(learner: LearnerState, pixels: int = 0) -> int:
 
 
 def _with_gaps(batch: Batch) -> Any:
-    """Return the targets with `IGNORED` for each label that does not count, and NaN for each such number."""
+    """Return the batch's targets; a target that does not count becomes `IGNORED`, or NaN if it is a float."""
     targets, counted = batch.targets, counted_targets(batch)
     if batch.target_mask is None or targets.dtype.kind not in "iuf":
         return unpacked_targets(targets)
@@ -406,7 +407,7 @@ def _rows_of_output(
 
 
 class MetricSums:
-    """This rank's sums of each metric so far, for each of some `parts` of the samples."""
+    """This rank's running sums of each metric, kept separately for each of `parts` parts of the samples."""
 
     def __init__(self, metrics: Sequence[Metric], scaling: Scaling, parts: int = 1):
         self.metrics, self.scaling, self.parts = metrics, scaling, parts
@@ -415,7 +416,7 @@ class MetricSums:
         self.total_of_batches: np.ndarray | None = None  # after `values`: that of the metric that reads batches
 
     def add(self, output: Any, batch: Batch, part: int) -> None:
-        """Add the sums of one batch, given the network's output. Only what some metric takes is made of these."""
+        """Add each metric's sums for one batch. Convert `output` and targets only to the forms that metrics need."""
         if not (self.metrics and batch.targets.size) or not (batch.target_mask is None or batch.target_mask.any()):
             return
 
@@ -473,7 +474,7 @@ class MetricSums:
 
 
 def _as_numbers(returned: Any) -> np.ndarray | None:
-    """Return what a metric's function has returned as an array of float64; None if it is no such numbers."""
+    """Convert the result of a metric's function to a float64 array. Return None if it is not numeric."""
     try:
         return None if returned is None else np.array(returned, np.float64)
     except (TypeError, ValueError):
@@ -481,7 +482,7 @@ def _as_numbers(returned: Any) -> np.ndarray | None:
 
 
 def _single_number(name: str, returned: Any) -> float:
-    """Return the value that the metric of this `name` has `returned`. Raise `UsageError` unless it is one number."""
+    """Convert the value that metric `name` has `returned` to a float. Raise `UsageError` unless it is one number."""
     if (numbers := _as_numbers(returned)) is None or numbers.size != 1:
         found = type(returned).__name__ if numbers is None else f"numbers of shape {numbers.shape}"
         raise UsageError(

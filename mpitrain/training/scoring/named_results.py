@@ -1,4 +1,4 @@
-"""The results by name of a step or an evaluation that a program has written: their means over all ranks."""
+"""The named results of a custom training step or a custom evaluation, averaged over all ranks."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -14,20 +14,20 @@ from mpitrain.world import World
 
 
 class Results:
-    """This rank's sums of some results, and the number of samples in each. `source` is what errors call the code."""
+    """This rank's sum and sample count of each named result. `source` names the custom code in error messages."""
 
     def __init__(self, source: str):
         self._source = source
         self._sums: dict[str, np.ndarray] = {}
 
     def add(self, name: str, total: Any, samples: int) -> None:
-        """Add the `total` of a result over so many `samples`."""
+        """Add `total`, a sum over `samples` samples, to the result `name`."""
         if not isinstance(name, str) or not name or (is_built_in(name) and name != "loss"):
             raise UsageError(f"{self._source}: a result has the name {name!r}, expected one that the run does not use")
         self._sums[name] = self._sums.get(name, 0.0) + np.array([float(total) if samples else 0.0, samples])
 
     def add_returned(self, returned: Any, samples: int) -> None:
-        """Add what the code has `returned` for so many `samples`."""
+        """Add the dict of results that the custom code has `returned` for `samples` samples."""
         if not isinstance(returned, Mapping | None):
             raise UsageError(
                 f"{self._source} returns {type(plain(returned)).__name__}, expected a dict of results by name, such "
@@ -44,7 +44,7 @@ class Results:
             self.add(name, numbers.astype(np.float64).sum() * (1 if numbers.shape else samples), samples)
 
     def means(self, world: World, besides: Sequence[float] = ()) -> tuple[dict[str, float], tuple[float, ...]]:
-        """Return the mean of each result, in the code's order, and the sums of some numbers `besides`. Collective."""
+        """Return each result's mean over all ranks, in the code's order, and the sums of `besides`. Collective."""
         summands: Summands = [(f"besides {place}", number) for place, number in enumerate(besides)]
         for place, (name, (total, count)) in enumerate(self._sums.items()):
             summands += [(f"total {name}", total), (f"count {name}", count), (f"place {name}", place)]

@@ -1,8 +1,8 @@
-"""Where replicas have models of their own: the scores of these models, and their distance from the mean of all.
+"""Held-out scores of each replica's model, and its distance from the mean model, for runs whose replicas differ.
 
-Each replica scores the same held-out samples. Of a large set it takes only some stretches, from all over the set. Those
-may be easier or harder than the rest. So the mean model scores them, too, and what that gains or loses on all samples
-corrects each score (a control variate). A model that equals the mean then has exactly its score.
+Each replica scores the same held-out samples. Of a large set it takes only some ranges, spread over the whole set.
+These may be easier or harder than the rest. So the mean model scores them, too, and the difference from its score on
+all samples corrects each replica's score (a control variate). A model that equals the mean gets exactly its score.
 """
 
 import math
@@ -22,18 +22,18 @@ from mpitrain.training.weights.learner_state import LearnerState
 from mpitrain.world import World
 
 MOST_SAMPLES, MOST_PREDICTIONS, LEAST_SAMPLES = 2000, 200_000, 10
-"""What one replica scores: fewer samples if each has many predictions, as texts and fields have."""
+"""Limits on the samples that one replica scores: fewer if each has many predictions, as texts and fields have."""
 
 STRETCHES = 100
-"""The most parts of a large held-out set from which those samples come. The set may be sorted, as by class."""
+"""The most ranges of a large held-out set from which a replica's samples come. The set may be sorted, as by class."""
 
 
 class OwnScores(NamedTuple):
-    """The held-out scores of the replicas' own models.
+    """The held-out scores of the individual replicas' models.
 
     Attributes:
         mean: The mean of their scores.
-        worst: The worst of them. If the task does not say which way is better, that of the model with the highest loss.
+        worst: The worst score. If the task does not say which way is better, the score of the highest-loss model.
         samples: The number of held-out samples that each model has scored.
     """
 
@@ -43,7 +43,7 @@ class OwnScores(NamedTuple):
 
     @property
     def fields(self) -> dict[str, float]:
-        """The two scores by their names in the metrics and in the summary."""
+        """The mean and the worst score, by their names in the metrics and in the summary."""
         return {"own_score": self.mean, "worst_own_score": self.worst}
 
 
@@ -53,9 +53,9 @@ OwnScores._stored_module = "mpitrain.training.trainer.own_scores"  # type: ignor
 def score_own_models(
     learner: LearnerState, of_mean: float, evaluate: Callable[[Sequence[range], bool], tuple[float, float]]
 ) -> OwnScores:
-    """Return the scores of the replicas' own models, given the score `of_mean` model on all samples. Collective.
+    """Score each replica's model. `of_mean` is the mean model's score on all held-out samples. Collective.
 
-    `evaluate` returns the loss and the score on some stretches of samples: of this replica's model, or of the mean.
+    `evaluate(ranges, alone)` returns loss and score on these samples: of this replica if `alone`, else of the mean.
     """
     count, score = learner.samples.test_count, learner.task.score
     stretches = _stretches(count, learner.positions)
@@ -72,7 +72,7 @@ def score_own_models(
 
 
 def _stretches(count: int, positions: int) -> list[range]:
-    """Return those of `count` held-out samples, with so many `positions` each, that each replica scores."""
+    """Return the ranges that each replica scores, out of `count` held-out samples with `positions` positions each."""
     most = max(LEAST_SAMPLES, min(MOST_SAMPLES, MOST_PREDICTIONS // positions))
     if count <= most:
         return [range(count)]
@@ -81,7 +81,7 @@ def _stretches(count: int, positions: int) -> list[range]:
 
 
 def _corrected(score: Score, own: float, on_some: float, on_all: float) -> float:
-    """Estimate a score on all samples from the `own` one on some, given the mean model's `on_some` and `on_all`."""
+    """Estimate a replica's score on all samples from `own`, its score on a subset, and the mean model's two scores."""
     if score.text.endswith("%"):  # a share
         return float(np.clip(on_all + (own - on_some), 0, 1))
     if min(own, on_some, on_all) > 0:  # an error, which must stay positive
@@ -90,9 +90,9 @@ def _corrected(score: Score, own: float, on_some: float, on_all: float) -> float
 
 
 def _mean_and_worst(world: World, own: float, badness: float, weight: float = 1.0) -> tuple[float, float]:
-    """Return the mean of the ranks' `own` scores, and that with the highest `badness`. NaN is the worst. Collective.
+    """Return the mean of the ranks' `own` scores, and the score with the highest `badness`. Collective.
 
-    This rank has a `weight` in the mean.
+    A `badness` of NaN is the highest. `weight` is this rank's weight in the mean.
     """
     badness = math.inf if math.isnan(badness) else badness
     is_worst = badness == world.allreduce(np.array([badness]), "max").item()
@@ -102,7 +102,7 @@ def _mean_and_worst(world: World, own: float, badness: float, weight: float = 1.
 
 @contextmanager
 def _without_trace(learner: LearnerState) -> Iterator[None]:
-    """Undo what passes in a block do to random generators, and to the attributes of custom layers. Collective."""
+    """Restore the random generators and the attributes of custom layers after the `with` block. Collective."""
     with ExitStack() as undo:
         undo.callback(Generators(reachable(learner.samples, learner.task, through_all=True)).put_back)
         undo.enter_context(learner.attributes.put_back())
@@ -112,7 +112,7 @@ def _without_trace(learner: LearnerState) -> Iterator[None]:
 
 @contextmanager
 def _own_model(learner: LearnerState) -> Iterator[None]:
-    """Let each replica compute with its own model and its own running statistics, while this lasts. Collective."""
+    """Let each replica use its local model and running statistics inside the `with` block. Collective."""
     buffers = learner.replica.buffers
     sharing = learner.mesh[tuple(side for side in INSIDE if side != "pipeline")]
     with learner.statistics_kept(), learner.strategy._own_model():
@@ -122,7 +122,7 @@ def _own_model(learner: LearnerState) -> Iterator[None]:
 
 
 def consensus_distance(learner: LearnerState) -> float:
-    """Return the largest distance of a replica's model from the mean of all, by the mean's length. Collective."""
+    """Return the largest distance of a replica's model from the mean model, divided by the mean's norm. Collective."""
     strategy, partition, squares = learner.strategy, learner.partition, np.zeros(2)
     learner.stand_in_for_crashed()
     with strategy.consensus():

@@ -1,9 +1,9 @@
-"""The ranks share the samples of a prediction, in blocks.
+"""Distributed prediction: the samples are cut into blocks, which the ranks compute in turns.
 
     turn 1    | rank 0 | rank 1 |
     turn 2                      | rank 0 | rank 0 | rank 1 | rank 1 |       quick and small turns grow
 
-The blocks are the same on any number of ranks, and so are the bits of their outputs, unless a mesh cuts the network.
+The blocks are the same on any number of ranks, and so are the bits of their outputs, unless a mesh cuts the model.
 """
 
 import math
@@ -40,14 +40,14 @@ from mpitrain.training.scoring.turns import Consume, Results, in_order
 from mpitrain.world import World
 
 TURN_SECONDS, TURN_BYTES = 1.0, 1 << 20
-"""A turn doubles while it takes less time, and holds less memory. After each the ranks wait for the slowest."""
+"""A turn doubles in size while its time and memory stay below these limits. Each turn waits for the slowest rank."""
 
 
 class Inference:
     """Forward passes through a `replica` on a `mesh`. The layers get this `call`, completed for each batch.
 
     Attributes:
-        is_coupled: Whether all ranks must compute as many batches, since they need each other for that.
+        is_coupled: Whether the ranks communicate in a pass, so that all must compute equally many batches.
     """
 
     is_coupled = True
@@ -61,7 +61,7 @@ class Inference:
     def outputs(self, batch: Batch, samples: range, counts: tuple[int, ...]) -> Any:
         """Return the outputs for a batch on the host; None on all but one of the ranks that share its samples.
 
-        `counts` are the samples of each tensor rank. Collective if the ranks are coupled.
+        `counts` has the number of samples of each tensor rank. Collective if the ranks are coupled.
         """
         replica, found = self._replica, list[Any]()
 
@@ -80,7 +80,7 @@ class Inference:
         return found[0] if found and not self.mesh.place(("sequence", "space")) else None
 
     def _kept(self, outputs: Any) -> Any:
-        """Return the outputs of a batch as they are to travel to the first rank."""
+        """Return a batch's outputs in the form in which they are sent to other ranks; by default, unchanged."""
         return outputs
 
     def end_turn(self) -> None:
@@ -88,11 +88,11 @@ class Inference:
         self._replica.partition.stage.raise_fault(self.mesh.world)
 
     def close(self) -> None:
-        """Free what was made only for these passes. By default nothing was."""
+        """Free the resources that only these passes use. By default there are none."""
 
 
 class Member(NamedTuple):
-    """A network, a function that will `read` some of its samples, and one that will `finish` their outputs."""
+    """One model of a prediction, with functions that `read` a slice of samples and `finish` their outputs."""
 
     network: Inference
     read: Callable[[slice], Batch]
@@ -100,7 +100,7 @@ class Member(NamedTuple):
 
 
 class _InPass(Exception):
-    """Carries a `UsageError` past `agreed`: the other ranks are still in the pass, and would never come to agree."""
+    """A wrapper that carries a `UsageError` past `agreed`, which the other ranks, still in the pass, never reach."""
 
 
 @contextmanager
@@ -112,7 +112,7 @@ def _errors_of_passes() -> Iterator[None]:
 
 
 def predict_all(members: Sequence[Member], count: int, at_once: int, consume: Consume, progress: str) -> None:
-    """Compute `count` samples by networks on one mesh, `at_once` in a block. Collective.
+    """Predict `count` samples with each of the `members` on one mesh, in blocks of `at_once` samples. Collective.
 
     On rank 0, `consume` gets an iterator over the blocks: for each, a list with the outputs of each member.
     """
@@ -182,7 +182,7 @@ def _bytes_in(tree: Any) -> int:
 
 
 def predict_on_all(member: Member, count: int, at_once: int, progress: str) -> Any:
-    """Do what `predict_all` does for one model, and return the joined outputs on every rank. Collective."""
+    """Predict `count` samples with one model, and return the concatenated outputs on every rank. Collective."""
     world, blocks = member.network.mesh.world, max(1, math.ceil(count / at_once))
     found: dict[int, Any] = {}
     with _errors_of_passes(), closing(Bar("predicting", blocks, progress if world.rank == 0 else "none")) as bar:
@@ -207,7 +207,7 @@ class RawInputs(NamedTuple):
 
     @classmethod
     def on_all(cls, world: World, inputs: Any, mask: Any) -> "RawInputs":
-        """Check the arguments of `predict`. Raise `UsageError` unless all ranks have the same. Collective."""
+        """Check the arguments of `predict`. Raise `UsageError` if they differ between ranks. Collective."""
         try:
             asked = cls(*checked_inputs(inputs, mask))
             said = texts(world, f"predict {_checksum(asked.inputs, asked.mask)}")
@@ -226,13 +226,13 @@ class RawInputs(NamedTuple):
         return asked
 
     def read(self, model: Layer, scaling: Scaling, dtype: Any, part: slice) -> Batch:
-        """Return a `part` of the samples as a model takes them that computes in this `dtype`."""
+        """Return the slice `part` of the samples as a batch, prepared for a `model` that computes in `dtype`."""
         rows = prepared_rows(model, self.inputs, part, scaling, dtype)
         return Batch(rows, np.empty(0), None if self.mask is None else self.mask[part])
 
 
 def _checksum(inputs: Any, mask: np.ndarray | None) -> str:
-    """Return the shapes of some arrays, and the sums of some of their rows, as text."""
+    """Return a text with the shape of each input array and of the mask, and a sum over some rows of each."""
     inputs = tuple(arrays_of(inputs)) if isinstance(inputs, Graph) else inputs
     arrays = [*(inputs if isinstance(inputs, tuple) else (inputs,)), *(() if mask is None else (mask,))]
     some = [one[:: len(one) // samples_at_once(64, pixels_in(one)) + 1] for one in arrays]

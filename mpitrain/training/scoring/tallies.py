@@ -1,6 +1,6 @@
 """Counts and sums of held-out predictions, from which details.py computes its results.
 
-A tally has a size that does not grow with the number of predictions. Two tallies add up to that of all their
+A tally is a set of counters whose size does not grow with the predictions. Two tallies add up to the tally of all their
 predictions, so the total does not depend on how the samples were dealt to ranks.
 """
 
@@ -20,38 +20,38 @@ from mpitrain.nn.predict import widened_copy
 from mpitrain.world import World
 
 MOST_CLASSES = 100
-"""With more classes, there is no confusion matrix."""
+"""The most classes for which a confusion matrix is kept."""
 
 MOST_MARGINS = 1 << 16
-"""Different outputs that are kept for the AUC. If there are more, they lose their last bits."""
+"""The most distinct margins (logit differences) kept for the AUC. If there are more, they lose their last bits."""
 
 MOST_POINTS = 2000
-"""Pairs of truth and prediction that are kept."""
+"""The most pairs of truth and prediction that are kept of a regression."""
 
 MOST_CELLS = 1 << 20
-"""Numbers in one field. Of larger fields, the mean at each position is not kept."""
+"""The most values in a field for which the mean at each position is kept."""
 
 NO_FIELD, MIXED = 0, -1
-"""The layout of samples with one position, and that of fields which differ in shape or are too large."""
+"""Special values of `Numbers.layout`: samples with one position; and fields that differ in shape or are too large."""
 
 AT_ONCE = 1 << 17
-"""Numbers that are counted together. Small batches would cost more time than their network, and large fields more
-memory: each number takes over 100 bytes meanwhile."""
+"""The number of values that are counted together. Counting small batches would take longer than their forward pass,
+and whole large fields would need more memory: each value takes over 100 bytes while it is counted."""
 
 TAG = 30_055
-"""Of the messages that carry tallies."""
+"""The tag of the messages that carry tallies."""
 
 Rows = tuple[np.ndarray, ...]
 """Arrays with one row for each prediction that counts."""
 
 
 class Origin(NamedTuple):
-    """Where some targets lie in the held-out data.
+    """The location of a batch's targets in the held-out data.
 
     Attributes:
-        samples: The number of the sample in each row.
-        length: The whole length of axis 1, if they are a part of that; else 0.
-        along: Then, their places on that axis.
+        samples: The index of the sample in each row.
+        length: The whole length of axis 1, if the targets are only a part of that axis; else 0.
+        along: The targets' indices on axis 1, if `length` is not 0.
     """
 
     samples: np.ndarray
@@ -60,7 +60,7 @@ class Origin(NamedTuple):
 
     @classmethod
     def of(cls, call: Call) -> Self:
-        """Return the origin of the targets of a forward."""
+        """Return the origin of the targets of the forward pass that `call` describes."""
         assert call.samples is not None
         if (positions := call.positions) is None:
             return cls(call.samples)
@@ -68,13 +68,13 @@ class Origin(NamedTuple):
 
 
 class Tokens(NamedTuple):
-    """How often each token is the target. The outputs are not read: they are the largest array of a language model."""
+    """Counts of each token as a target. The outputs are not read: they are the largest array of a language model."""
 
     targets: np.ndarray
 
     @staticmethod
     def rows(output: Any, batch: Batch, origin: Origin) -> Rows | None:
-        """Return the targets that count; None unless the output has a number for each token."""
+        """Return the targets that count, with the vocabulary size; None unless the output has a logit per token."""
         if batch.targets.dtype.kind not in "iu" or output.shape[:-1] != batch.targets.shape:
             return None
         labels = batch.targets[counted_targets(batch)].astype(np.int64)
@@ -82,16 +82,16 @@ class Tokens(NamedTuple):
 
     @classmethod
     def of(cls, labels: np.ndarray, vocabulary: np.ndarray) -> Self:
-        """Count the `rows` of some batches."""
+        """Return the tally of the concatenated `rows` of some batches."""
         return cls(np.bincount(labels[(labels >= 0) & (labels < vocabulary)], minlength=vocabulary.max()))
 
     def plus(self, other: Self) -> "Tokens":
-        """Return the tally of the predictions of both."""
+        """Return the sum of this tally and `other`."""
         return Tokens(_added(self.targets, other.targets))
 
 
 class Classes(NamedTuple):
-    """The predictions of a classification. The last three fields are empty unless there are two classes.
+    """Counts of a classifier's predictions. `margins` and `at_margins` are empty unless there are two classes.
 
     Attributes:
         counts: (3, classes): how often each class is the truth, is predicted, and both.
@@ -121,7 +121,7 @@ class Classes(NamedTuple):
 
     @classmethod
     def of(cls, labels: np.ndarray, predicted: np.ndarray, margins: np.ndarray, widths: np.ndarray) -> Self:
-        """Count the `rows` of some batches."""
+        """Return the tally of the concatenated `rows` of some batches."""
         classes, known = int(widths.max()), (labels >= 0) & (labels < widths)  # a program's own loss may take others
         labels, predicted, margins = labels[known], predicted[known], margins[known]
         counts = [np.bincount(one, minlength=classes) for one in (labels, predicted, labels[labels == predicted])]
@@ -136,7 +136,7 @@ class Classes(NamedTuple):
         )
 
     def plus(self, other: Self) -> "Classes":
-        """Return the tally of the predictions of both."""
+        """Return the sum of this tally and `other`."""
         lost = int(max(self.lost_bits[0], other.lost_bits[0]))
         margins = np.concatenate([one.margins >> (lost - one.lost_bits[0]) for one in (self, other)])
         ranking = _grouped(margins, np.hstack([self.at_margins, other.at_margins]), lost)
@@ -144,7 +144,7 @@ class Classes(NamedTuple):
 
 
 def _grouped(margins: np.ndarray, counts: np.ndarray, lost: int) -> Rows:
-    """Add the `counts` of equal margins, after these have lost as few further bits as leaves `MOST_MARGINS`."""
+    """Sum the `counts` of equal margins, after dropping just enough low bits to leave at most `MOST_MARGINS`."""
     distinct, places = np.unique(margins, return_inverse=True)
     more = 0
     while np.count_nonzero(np.diff(distinct >> more)) >= MOST_MARGINS:
@@ -155,14 +155,14 @@ def _grouped(margins: np.ndarray, counts: np.ndarray, lost: int) -> Rows:
 
 
 class Numbers(NamedTuple):
-    """The predictions of a regression. A target is a place on the last axis: a column, or the channel of a field.
+    """Sums of a regression's predictions. A target is an index on the last axis: a column, or a field's channel.
 
     Attributes:
-        counts: For each target, how many numbers there are.
-        means: Their mean.
-        spreads: The sum of their squared distances from it.
+        counts: For each target, the number of true values.
+        means: For each target, the mean of the true values.
+        spreads: For each target, the sum of the squared distances of the true values from their mean.
         errors: (2, targets): the sums of the absolute and of the squared errors.
-        lots: A hash of the place of each of the `points`. Those with the lowest are kept, which is a random sample.
+        lots: A hash of the place of each of the `points`. Keeping the lowest hashes gives a random sample.
         points: (points, 3): target, truth and prediction.
         layout: Two numbers. A positive hash of the shape that all fields have, else `NO_FIELD` or `MIXED`; and the
             first position in `cells`.
@@ -199,7 +199,7 @@ class Numbers(NamedTuple):
 
     @classmethod
     def of(cls, *rows: np.ndarray) -> Self:
-        """Sum the `rows` of some batches."""
+        """Return the tally of the concatenated `rows` of some batches."""
         truth, predicted, targets, places, positions, layouts = rows
         width, errors = targets.max() + 1, predicted - truth
         counts, means, spreads = _moments(truth, targets, width)
@@ -213,7 +213,7 @@ class Numbers(NamedTuple):
         return cls(counts.astype(np.int64), means, spreads, sums, lots, points, np.array([layout, first]), cells)
 
     def plus(self, other: Self) -> "Numbers":
-        """Return the tally of the predictions of both."""
+        """Return the sum of this tally and `other`."""
         counts, means, spreads = _pooled(*(np.array([one.counts, one.means, one.spreads]) for one in (self, other)))
         errors = _added(self.errors, other.errors)
         lots, points = _drawn(np.concatenate([self.lots, other.lots]), np.concatenate([self.points, other.points]))
@@ -222,7 +222,7 @@ class Numbers(NamedTuple):
         return Numbers(counts.astype(np.int64), means, spreads, errors, lots, points, layout, cells)
 
     def _cells_with(self, other: Self, first: int) -> np.ndarray:
-        """Return the cells of both tallies, from the position `first`. Only those of the `other` are computed anew."""
+        """Return the pooled cells of both tallies, from position `first`. Recompute only the cells of `other`."""
         own, theirs = (
             np.s_[:, one.layout[1] - first : one.layout[1] - first + one.cells.shape[1], : one.cells.shape[2]]
             for one in (self, other)
@@ -234,7 +234,7 @@ class Numbers(NamedTuple):
 
 
 def _moments(values: np.ndarray, groups: np.ndarray, size: int) -> np.ndarray:
-    """Return the count, the mean and the spread of the values in each of `size` groups, as (3, size)."""
+    """Return count, mean and sum of squared deviations of the values in each of `size` groups, as (3, size)."""
     counts, some = np.bincount(groups, minlength=size), np.zeros(size)
     some[groups] = values  # so that the mean of equal numbers is that number, and their spread is 0
     means = some + np.bincount(groups, values - some[groups], size) / np.maximum(counts, 1)
@@ -242,7 +242,7 @@ def _moments(values: np.ndarray, groups: np.ndarray, size: int) -> np.ndarray:
 
 
 def _pooled(one: np.ndarray, other: np.ndarray) -> np.ndarray:
-    """Return the `_moments` of the values of both, as by Chan, Golub and LeVeque (1979)."""
+    """Combine two results of `_moments` into the moments of all their values (Chan, Golub and LeVeque, 1979)."""
     counts, _, spreads = sums = _added(one, other)
     own, mean, theirs = (_added(np.zeros(sums.shape[1:]), row) for row in (one[0], one[1], other[1]))
     apart, their_share = theirs - mean, (counts - own) / np.maximum(counts, 1)
@@ -258,14 +258,14 @@ def _hashed(places: np.ndarray) -> np.ndarray:
 
 
 def _drawn(lots: np.ndarray, points: np.ndarray) -> Rows:
-    """Return the `MOST_POINTS` lowest lots in their order, and their points."""
+    """Return the `MOST_POINTS` lowest hashes among `lots` in ascending order, and their `points`."""
     lowest = np.argpartition(lots, min(MOST_POINTS, len(lots) - 1))[:MOST_POINTS]
     lowest = lowest[np.argsort(lots[lowest])]
     return lots[lowest], points[lowest]
 
 
 def _added(one: np.ndarray, other: np.ndarray) -> np.ndarray:
-    """Add two arrays, of which the smaller counts as filled up with zeros."""
+    """Return the sum of two arrays, each padded with zeros to the larger shape."""
     total = np.zeros(np.maximum(one.shape, other.shape), np.result_type(one, other))
     for array in (one, other):
         total[tuple(map(slice, array.shape))] += array
@@ -290,11 +290,11 @@ def _pieces(output: Any, batch: Batch, origin: Origin) -> Iterator[tuple[Any, Ba
 Tally = Tokens | Classes | Numbers
 
 KINDS: dict[str, Any] = {"accuracy": Classes, "rmse": Numbers, "bits_per_byte": Tokens, "perplexity": Tokens}
-"""The tally for each score. Of other scores nobody knows what the outputs mean."""
+"""The tally class for each score's key. Other scores have no tally, since the meaning of their outputs is unknown."""
 
 
 class Tallies:
-    """Collects one rank's predictions during an evaluation. It sends nothing until the `total` is asked for."""
+    """The collector of one rank's predictions in an evaluation. Nothing is sent until `total` is called."""
 
     def __init__(self, task: Task, scaling: Scaling):
         self._scaling = scaling
@@ -307,7 +307,7 @@ class Tallies:
         self._part, self._size = 0, 0
 
     def add(self, output: Any, batch: Batch, call: Call, part: int) -> None:
-        """Add a batch of one `part` of a reproducible run, given the network's output."""
+        """Count the model's `output` for a batch. `part` is the number of the batch's part in a reproducible run."""
         if (
             isinstance(output, tuple | list | dict)
             or batch.targets.dtype.names

@@ -1,7 +1,7 @@
-"""All ranks compute numbered results in turns, and the first one consumes them in order.
+"""All ranks compute numbered results in turns, and rank 0 consumes them in order.
 
 After each turn the ranks agree that none has failed. Then rank 0 receives their results one rank at a time, so its
-memory does not grow with their number. The other ranks pay two small allreduces and one message a turn.
+memory does not grow with the number of ranks. The other ranks pay two small allreduces and one message a turn.
 """
 
 import pickle
@@ -24,12 +24,12 @@ Consume = Callable[[Iterator[Any]], object]
 
 
 def in_order(world: World, turns: Iterator[Results], total: int, consume: Consume, title: str, progress: str) -> None:
-    """Take `turns` until the ranks have made the results 0 to `total` - 1. Collective.
+    """Advance `turns` until the ranks have made results 0 to `total` - 1; consume them in order. Collective.
 
     Args:
         consume: Is called on rank 0, with an iterator over the results.
-        title: That of the progress bar.
-        progress: As --progress.
+        title: The title of the progress bar.
+        progress: The value of --progress.
 
     Raises:
         UsageError: On all ranks, if a turn has raised it on any, or `consume` has.
