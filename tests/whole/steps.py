@@ -2,16 +2,19 @@
 
 import hashlib
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
 from typing import NamedTuple
 
-from suites import SUITES, may_have_tests_of
+from suites import PLAIN, SUITES, may_have_tests_of
 
 TABLE = "tests/whole/steps.tsv"
-FOR_MAINTAINERS = (".ci", ".github", "CONTRIBUTING.md", "tests/quick/durations.tsv")
-"""These count only for the steps that name them, or a folder above them, as test files do."""
+ONLY_IF_LISTED = re.compile(
+    r"mpitrain/(?!base/)\w+/|(docs|examples|benchmarks|scripts|\.ci|\.github)/|\w+\.md$|tests/quick/durations\.tsv"
+)
+"""These files count only for the steps that list their folder. All others but test files count for every step."""
 
 
 class Step(NamedTuple):
@@ -19,22 +22,38 @@ class Step(NamedTuple):
 
     Attributes:
         seconds: How long it takes on a quiet machine with 2 cores.
-        tests: The suites and folders whose test files it reads.
+        tests: The suites and paths whose test files it runs. Paths in its `command` narrow the suites, as for pytest.
+        folders: The folders that it tests, within mpitrain/ or the checkout. One with a minus is only used.
         command: The arguments of make, as a shell would read them.
         is_thinned_out: It runs only with FULL=1.
     """
 
     seconds: int
     tests: tuple[str, ...]
+    folders: tuple[str, ...]
     command: str
     is_thinned_out: bool
+
+    def runs(self, root, path):
+        """Return whether the step may run tests of the test file at this `path` within `root`."""
+        named = re.findall(r"(--ignore\S*=)?(tests/[\w/*.]+)", self.command)
+        matching = [flag for flag, one in named if path.is_relative_to(one) or path.match(one)]
+        is_named = not any(matching) and (bool(matching) or all(flag for flag, _ in named))
+        suites = (name for name in self.tests if is_named and name in (PLAIN, *SUITES))
+        return any(map(path.is_relative_to, self.tests)) or any(may_have_tests_of(one, root / path) for one in suites)
+
+    def lists(self, path):
+        """Return whether a `path` within the checkout is in one of the folders that the step tests."""
+        return any(path.is_relative_to(one) or path.is_relative_to(f"mpitrain/{one}") for one in self.folders)
 
 
 def read_steps(root):
     """Return all steps of the table, in its order."""
     lines = (line for line in (root / TABLE).read_text(encoding="utf-8").splitlines() if line and line[0] != "#")
-    rows = (line.split("\t") for line in lines)
-    return [Step(int(seconds), tuple(tests.split()), command, when == "FULL") for seconds, when, tests, command in rows]
+    return [
+        Step(int(seconds), tuple(tests.split()), tuple(folders.split()), command, when == "FULL")
+        for seconds, when, tests, folders, command in (line.split("\t") for line in lines)
+    ]
 
 
 def store_times(root, seconds):
@@ -63,7 +82,7 @@ def file_hashes(root):
 
 
 def hash_of(step, root, hashes, is_full):
-    """Return a hash of the step's command, Python's version, our variables, and all files but other steps' tests."""
+    """Return a hash of the step's command, Python's version, our variables, and the files that it depends on."""
     variables = sorted(pair for pair in os.environ.items() if pair[0].startswith("MPITRAIN_"))
     digest = hashlib.sha256(repr((step.command, is_full, sys.version, variables)).encode())
     for path, content in hashes.items():
@@ -75,9 +94,6 @@ def hash_of(step, root, hashes, is_full):
 def _depends_on(step, root, path):
     if path == Path(TABLE):  # its command counts, and its time does not
         return False
-    if any(map(path.is_relative_to, FOR_MAINTAINERS)):
-        return any(map(path.is_relative_to, step.tests))
-    if not (path.is_relative_to("tests") and path.match("test_*.py")):
-        return True
-    suites = (name for name in step.tests if name in ("plain", *SUITES))
-    return any(map(path.is_relative_to, step.tests)) or any(may_have_tests_of(name, root / path) for name in suites)
+    if path.is_relative_to("tests") and path.match("test_*.py"):
+        return step.runs(root, path) or any(path.is_relative_to(one) for one in step.folders if one != ".")
+    return step.lists(path) or not ONLY_IF_LISTED.match(path.as_posix())

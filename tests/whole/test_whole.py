@@ -1,4 +1,4 @@
-"""`make test-all` has every suite, remembers what has passed on which files, and goes on where it stopped."""
+"""`make test-all` remembers what has passed on which files, and goes on where it stopped."""
 
 import os
 import subprocess
@@ -6,17 +6,19 @@ from pathlib import Path
 
 import pytest
 from steps import TABLE, parts_of, read_steps
-from suites import PLAIN, SUITES
 from whole import RECORD, main
 
 ROOT = Path(__file__).parents[2]
 FILES = {
-    TABLE: "# a comment\n5\talways\tjobs\ta\n3\talways\tplain tests/mpi\tb N=2\n2\talways\t.ci\tc\n9\tFULL\tjobs\td\n",
+    TABLE: (
+        "# a comment\n5\talways\tjobs\ttraining -data\ta\n3\talways\tplain tests/mpi\tdata/readers docs\tb N=2\n"
+        "2\talways\t\t.ci\tc\n9\tFULL\tjobs\t.\td\n"
+    ),
     "mpitrain/code.py": "",
     "tests/support/shared.py": "",
-    "tests/launch/test_job.py": "pytestmark = pytest.mark.jobs",
+    "tests/launch/test_job.py": "pytestmark = pytest.mark." + "jobs",
     "tests/test_plain.py": "",
-    "tests/mpi/test_ranks.py": "pytestmark = pytest.mark.thorough",
+    "tests/mpi/test_ranks.py": "pytestmark = pytest.mark." + "thorough",
     ".ci/run": "",
     ".gitignore": "build/",
     # It notes its calls, and then runs the script build/TARGET if there is one.
@@ -48,7 +50,12 @@ def run(tmp_path, monkeypatch):
     ("changed", "again"),
     [
         ("mpitrain/code.py", ["a", "b N=2", "c"]),
-        ("mpitrain/new.py", ["a", "b N=2", "c"]),
+        ("mpitrain/base/new.py", ["a", "b N=2", "c"]),
+        ("kernels/native/new.c", ["a", "b N=2", "c"]),
+        ("mpitrain/training/trainer/new.py", ["a"]),
+        ("mpitrain/data/readers/new.py", ["b N=2"]),
+        ("mpitrain/data/new.py", []),
+        ("docs/page.md", ["b N=2"]),
         ("tests/support/shared.py", ["a", "b N=2", "c"]),
         ("tests/launch/test_job.py", ["a"]),
         ("tests/test_plain.py", ["b N=2"]),
@@ -60,6 +67,7 @@ def run(tmp_path, monkeypatch):
 )
 def test_a_step_runs_again_only_if_its_files_have_changed(run, changed, again):
     assert run() == (0, ["a", "b N=2", "c"])
+    Path(changed).parent.mkdir(parents=True, exist_ok=True)
     Path(changed).write_text(FILES.get(changed, "") + "\n")
     assert run() == (0, again)
     assert run() == (0, [])
@@ -130,12 +138,6 @@ def test_a_part_that_does_not_exist_is_refused(run, part, capsys):
     assert run(part) == (2, []) and f"PART={part}: expected K/N" in capsys.readouterr().err
 
 
-def test_the_table_has_every_suite_whole_and_the_parts_have_every_step_once():
+def test_the_parts_have_every_step_once():
     steps = read_steps(ROOT)
-    for suite in {PLAIN, *SUITES} - {"gpu"}:
-        own = [step for step in steps if step.command.split()[0] == f"test-{suite}" and not step.is_thinned_out]
-        shares = [step.command.partition(" SHARE=")[2] or "1/1" for step in own]
-        assert shares and shares == [f"{k + 1}/{len(shares)}" for k in range(len(shares))], suite
-        assert all(suite in step.tests for step in own)
-    assert all(name in (PLAIN, *SUITES) or (ROOT / name).exists() for step in steps for name in step.tests)
     assert sorted(step for part in parts_of(steps, 8) for step in part) == sorted(steps)

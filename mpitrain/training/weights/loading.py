@@ -60,6 +60,7 @@ class Source(NamedTuple):
 
 
 def load_learner(learner: LearnerState, saved: SavedState, done: int, with_constants: bool, run: State) -> set[str]:
+    """Load a learner from a `saved` state. Return the names of the arrays that it has no use for. Collective."""
     replica, strategy = learner.replica, learner.strategy
     common, own = dict[str, Array](), dict[str, Array]()
     if with_constants:  # else it is a trial, which takes no step

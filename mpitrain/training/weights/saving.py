@@ -87,6 +87,7 @@ PORTABLE = ("values", "skipped", "idle"), (*OF_THE_UPDATE, "loss_scale.", ATTRIB
 
 
 def state_of_learner(learner: LearnerState, statistics_differ: bool) -> dict[str, Any]:
+    """Return this rank's share of a learner's arrays, by their names in a checkpoint. Collective."""
     strategy, replicas = learner.strategy, learner.mesh[learner.partition.sides.same_state]
     learner.stand_in_for_crashed()
     state = _statistics(learner, statistics_differ)
