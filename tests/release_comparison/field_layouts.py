@@ -38,13 +38,3 @@ def name_of(layout, options):
         words.append("holes")
     words += [key for key in ("lead", "history", "rollout") if key in options] or ["maps"]
     return "-".join(words)
-
-
-def axes_for_0_6_0(layout, options):
-    """Return the option `axes` for the layouts that 0.6.0, and no other release, refuses without it."""
-    roles = []
-    if "lead" in options and layout["first"] in ("frame", "iteration"):
-        roles.append(f"{layout['first']}=time")
-    if layout["files"] == "depths" and layout["first"] != "unnamed":
-        roles.append("depth=member")
-    return {"axes": ",".join(roles)} if roles else {}

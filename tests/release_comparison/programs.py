@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import field_layouts
 from observations import observations_of
-from sides import ON_EACH_SIDE, Side
+from sides import ON_EACH_SIDE
 
 COMBINATIONS = 24
 LAYOUTS = 40
@@ -85,7 +85,6 @@ def examples(release):
 BLOCK = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 PAGES = r"README\.md|docs/(?!course/)[\w/-]+\.md"
-"""The manual. Up to 0.6.0 its pages lie in one folder, and have other names."""
 
 LEFT_OUT = re.compile(r"communicator|debug|frameworks|gpus?$|metrics|model-inputs|pretrained|programs|pytorch")
 """Words in the names of the pages whose code is not a whole program, fails on purpose, or needs a GPU, another
@@ -137,47 +136,29 @@ import combinations
 from observing import observe
 
 for seed in range({count}):
-    run = combinations.drawn(seed) | {plain}
+    run = combinations.drawn(seed)
     observe("runs", [run, combinations.keywords(run), combinations.ranks_of(run)])
 """
-NEW_IN_0_6_0 = {"shard": 1, "sharded": None, "graphs": False}
-REFUSED_BY_0_5_0 = (3, 6, 13)
-"""The seeds that draw a strategy or an optimiser on a mesh for which it came in 0.6.0."""
 
 
 @cache
 def drawn_combinations(release):
-    """Return the side whose generator draws the runs for a release, and the run of each seed.
-
-    That is the release itself, so that it allows them all. 0.6.0 was the first to have a generator: it also draws for
-    earlier releases, without the options that it has added.
-    """
-    is_earlier = release.version < (0, 6, 0)
-    generator = Side("0.6.0") if is_earlier else release
-    text = support_of(generator) + DRAW.format(count=COMBINATIONS, plain=NEW_IN_0_6_0 if is_earlier else {})
-    drawn = observations_of("draws", text, generator)
-    if is_earlier:
-        generator.close()
+    """Return the run of each seed, as the release's own generator draws it."""
+    drawn = observations_of("draws", support_of(release) + DRAW.format(count=COMBINATIONS), release)
     assert drawn.exit_code == 0, drawn.output
-    if is_earlier:
-        for _, keywords, _ in drawn.values["runs"]:
-            del keywords["shard"]
-            keywords["mesh"] = keywords["mesh"].replace("shard=1,", "")
-    return generator, drawn.values["runs"]
+    return drawn.values["runs"]
 
 
 def write_combination(release, seed):
     """Return the text of the program that trains the run of a seed."""
-    generator, runs = drawn_combinations(release)
-    start = f"combination_run.train(*json.loads({json.dumps(runs[seed])!r}))"
-    return f"{support_of(generator)}\nimport json, combination_run\n{start}\n"
+    start = f"combination_run.train(*json.loads({json.dumps(drawn_combinations(release)[seed])!r}))"
+    return f"{support_of(release)}\nimport json, combination_run\n{start}\n"
 
 
 def combinations(release):
     """Yield a program for each seed of the generator of combinations."""
     for seed in range(COMBINATIONS):
-        if release.version >= (0, 6, 0) or seed not in REFUSED_BY_0_5_0:
-            yield Program(f"combination-{seed:02}", partial(write_combination, release, seed))
+        yield Program(f"combination-{seed:02}", partial(write_combination, release, seed))
 
 
 def layouts(release):
@@ -185,8 +166,6 @@ def layouts(release):
     for seed in range(LAYOUTS):
         layout, options = field_layouts.drawn(seed)
         name = f"layout-{seed:02}-{field_layouts.name_of(layout, options)}"
-        if release.version == (0, 6, 0):
-            options |= field_layouts.axes_for_0_6_0(layout, options)
         yield fixed(name, "import layout_run", f"layout_run.read({layout}, {options})")
     for files, options in product(("named", "third"), ({"target": "u", "lead": 1}, {"inputs": "u", "target": "v"})):
         layout = {"first": "time", "files": files, "grid": "oblong", "axis": "flat", "format": "nc", "holes": False}

@@ -8,13 +8,12 @@ import shutil
 import subprocess
 import sys
 from contextlib import contextmanager
-from functools import cached_property
 from pathlib import Path
 
 from deadlines import LIMIT
 
-RELEASES = {"0.5.0": "b27cdc77", "0.6.0": "ba891077", "0.7.0": "acee4430", "0.8.0": "73879941"}
-"""The commit of each release. The last one is the default of the old side."""
+LAST, LAST_COMMIT = "0.8.0", "73879941"
+"""The last release, which is the default of the old side."""
 
 ROOT = Path(__file__).parents[2]
 BUILD = ROOT / "build/release"
@@ -35,9 +34,9 @@ def find_commit(name):
     if not (ROOT / ".git").exists() or not shutil.which("git"):
         raise MissingHistory(f"the comparison with {name} needs git and its history: run it in a `git clone`")
     try:
-        return git("rev-parse", "--verify", f"{RELEASES.get(name, name)}^{{commit}}").decode().strip()
+        return git("rev-parse", "--verify", f"{LAST_COMMIT if name == LAST else name}^{{commit}}").decode().strip()
     except subprocess.CalledProcessError:
-        remedy = f"run `git fetch --unshallow` in a shallow clone, or name a commit or one of {', '.join(RELEASES)}"
+        remedy = f"run `git fetch --unshallow` in a shallow clone, or name a commit or {LAST}"
         raise MissingHistory(f"the history of git lacks {name}: {remedy}") from None
 
 
@@ -69,12 +68,6 @@ class Side:
         """Return the commit's paths that match a regular expression."""
         paths = git("ls-tree", "-r", "--name-only", self.commit).decode().splitlines()
         return [path for path in paths if re.fullmatch(pattern, path)]
-
-    @cached_property
-    def version(self):
-        """Return the newest release that the changelog has, published or not, such as (0, 6, 0)."""
-        newest = re.search(r"^## (\d+)\.(\d+)\.(\d+)", self.read("CHANGELOG.md"), re.MULTILINE)
-        return tuple(map(int, newest.groups()))
 
     def build(self):
         """Unpack the commit and compile its extension, unless that is done. make compiles that of the working tree."""

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 import sides
-from accepted import reason_for
+from accepted import Accepted, reason_for
 from deadlines import LIMIT
 from differences import differences
 from observations import Observations, with_imported_code
@@ -57,14 +57,11 @@ def test_a_failure_is_reported_with_its_error():
     assert found({"split": [1], "losses": [1.0]}, {"split": [1]}, exit_code=2) == expected
 
 
-def test_an_entry_accepts_only_its_observation_between_its_releases():
-    program, observation = "masks-lstm_with_holes", "fresh: fit's losses"
-    assert reason_for(program, observation, (0, 5, 0), (0, 6, 0))
-    assert reason_for(program, observation, (0, 5, 0), (0, 7, 0))
-    assert not reason_for(program, observation, (0, 5, 0), (0, 5, 0))
-    assert not reason_for(program, observation, (0, 6, 0), (0, 7, 0))
-    assert not reason_for(program, "stored: loaded predictions", (0, 5, 0), (0, 6, 0))
-    assert not reason_for("masks-lstm_with_right_padding", observation, (0, 5, 0), (0, 6, 0))
+def test_an_entry_accepts_only_its_observation_of_its_programs(monkeypatch):
+    monkeypatch.setattr("accepted.ACCEPTED", [Accepted("masks-.*_holes", "fresh: .*", "It was wrong.")])
+    assert reason_for("masks-lstm_with_holes", "fresh: fit's losses") == "It was wrong."
+    assert not reason_for("masks-lstm_with_holes", "stored: loaded predictions")
+    assert not reason_for("masks-lstm_with_holes_on_a_pipeline", "fresh: fit's losses")
 
 
 def test_kept_results_depend_on_the_code_that_a_program_imports():
@@ -84,4 +81,4 @@ def test_a_side_takes_no_module_from_the_installed_mpitrain(tmp_path):
 def test_without_git_the_error_names_the_remedy(tmp_path, monkeypatch):
     monkeypatch.setattr(sides, "ROOT", tmp_path)
     with pytest.raises(sides.MissingHistory, match="needs git and its history: run it in a `git clone`"):
-        sides.Side("0.6.0")
+        sides.Side(sides.LAST)

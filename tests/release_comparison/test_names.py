@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 from accepted import GONE
 from mpi4py import MPI
-from sides import RELEASES, MissingHistory, Side
+from sides import LAST, MissingHistory, Side
 
 from mpitrain import Communicator
 
@@ -21,7 +21,7 @@ OF_OTHER_PROGRAMS = set()
 @pytest.fixture(scope="module")
 def release():
     try:
-        side = Side(list(RELEASES)[-1])
+        side = Side(LAST)
     except MissingHistory as error:
         pytest.skip(str(error))  # test_release.py fails for that
     side.build()

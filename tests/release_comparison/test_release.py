@@ -7,11 +7,9 @@ from accepted import FAILING, ONLY_EXIT_CODE, reason_for
 from differences import differences, tolerance_for
 from observations import observations_of
 from programs import KINDS
-from sides import RELEASES, MissingHistory, Side
+from sides import LAST, MissingHistory, Side
 
 pytestmark = pytest.mark.release
-
-LAST = list(RELEASES)[-1]
 
 try:
     OLD = Side(os.environ.get("RELEASE") or LAST)
@@ -56,7 +54,7 @@ def test_same_results(program):
             found = [
                 f"{observation}: {text}"
                 for observation, text in differences(phase, old, new, tolerance_for(program.write()))
-                if not reason_for(program.name, observation, OLD.version, NEW.version)
+                if not reason_for(program.name, observation)
             ]
             if found:
                 report += [*found, f"  {OLD.name}: {old.folder}", f"  {NEW.name}: {new.folder}"]

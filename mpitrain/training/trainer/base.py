@@ -103,7 +103,6 @@ class BaseTrainer(FixedArguments, ABC):
         self._products = Products(self._main.precision)
         self.done = 0
         self.last_loss = math.nan
-        self._last_step: StepDone | None = None
         self._gives_weights = False
         self._is_fitting = self._was_fitted = False
         self._first_step: int | None = None  # of this process
