@@ -333,7 +333,7 @@ def _functions_of(trainer: BaseTrainer) -> dict[str, Any]:
     """Return the loss, the schedules, the step and the custom optimisers' steps, by name. Some are numbers or None."""
     loss = trainer.task._loss.function
     functions: dict[str, Any] = {"loss": loss.function if isinstance(loss, FunctionLoss) else loss}
-    functions |= {f"lr {name}".strip(): one.given.lr for name, one in trainer._learners.items()}
+    functions |= {f"lr {name}".strip(): one.rate for name, one in trainer._learners.items()}
     for name, learner in trainer._learners.items():
         custom = (one for one in optimisers_in(learner.update.optimiser) if not is_ours(type(one)))
         functions |= {f"optimiser {name}{type(one).__name__}": one.step for one in custom}

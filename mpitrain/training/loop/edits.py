@@ -200,7 +200,7 @@ class ProgramTrials:
         generators = Generators(reachable(*self._code, trainer.samples, through_all=True))
         starts = [f"{squared_norm(one.strategy.masters):.4g} {_checksum_of_arrays(one)}" for one in learners]
         how = [getattr(trainer.options, name) for name in ("microbatches", "compress", "shard", "precision", "device")]
-        how += [(one.options.clip, None if callable(one.given.lr) else one.lr(0)) for one in learners]
+        how += [(one.options.clip, None if callable(one.rate) else one.lr(0)) for one in learners]
         conditions = text_of(trainer.world, f"{trainer.mesh} {type(trainer.strategy).__name__} {how} {starts}")
         done = take()
         results = np.array([done.loss, *(value for _, value in sorted(done.results.items()))])
@@ -221,7 +221,7 @@ class ProgramTrials:
     @property
     def _code(self) -> list[Any]:
         trainer = self._trainer
-        rates = (one.given.lr for one in trainer._learners.values())
+        rates = (one.rate for one in trainer._learners.values())
         return [trainer.model, getattr(trainer, "_step", None), *code_of(trainer.task._loss), *rates]
 
     def edits_of_steps(self, stored: Notes, has_ended: bool) -> list[str]:
