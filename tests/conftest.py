@@ -43,10 +43,12 @@ def pytest_configure(config):
 
 
 def pytest_ignore_collect(collection_path, config):
-    """Import no file of another suite."""
+    """Import no file of another suite, and for the gate none without its marker."""
     chosen = config.getoption("--suite")
     if chosen is None or not collection_path.match("test_*.py"):
         return None
+    if config.getoption("markexpr") == "gate" and "mark.gate" not in collection_path.read_text(encoding="utf-8"):
+        return True
     return None if any(may_have_tests_of(suite, collection_path) for suite in chosen) else True
 
 

@@ -143,6 +143,7 @@ finally:
 
 
 @pytest.mark.thorough
+@pytest.mark.gate
 def test_the_default_command_takes_the_path_of_the_manual_and_loads_nothing_optional(launch):
     calls, loaded, late = json.loads(output(launch, 2, "-c", FOLLOW, *SHORT, MPITRAIN_CHECK="0").splitlines()[-1])
     listed = PAGE.partition("## From the command to the bytes")[2].split("```")[1]

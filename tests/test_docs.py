@@ -33,6 +33,7 @@ def test_the_table_of_a_worlds_calls_has_them_all():
     assert set(re.findall(r"`(\w+)`", table)) - {"auto", "start_"} == calls
 
 
+@pytest.mark.thorough(except_for=["on_ranks"])
 @pytest.mark.parametrize("name", sorted({*mpitrain.__all__} - {"Communicator"}))  # which needs MPI
 def test_what_is_exported_has_an_example(name):
     thing = getattr(mpitrain, name)

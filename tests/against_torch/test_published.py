@@ -89,7 +89,7 @@ MESHES = [(3, "tensor=3"), (4, "pipeline=2,tensor=2")]
 
 @pytest.mark.torch(one_in=3)
 @pytest.mark.parametrize(("ranks", "mesh"), MESHES)
-@pytest.mark.parametrize("name", [gated(name) for name in TRANSFORMERS])
+@pytest.mark.parametrize("name", TRANSFORMERS)
 def test_losses_on_meshes_are_the_same(case, ranks, mesh):
     run = virtual.run(lambda world: trained(world, case.folder, case.batch, steps=4, mesh=mesh, microbatches=2), ranks)
     np.testing.assert_allclose(run.results[0][0], case.losses[:4], atol=1e-4)

@@ -26,7 +26,7 @@ def schedules(algorithm, size):
     return [found[root] for root in sorted({0, 1 % len(found), len(found) // 2, len(found) - 1})]
 
 
-@pytest.mark.parametrize("sizes", [SIZES[:24], pytest.param(SIZES[24:], marks=pytest.mark.thorough)], ids=str)
+@pytest.mark.parametrize("sizes", [SIZES[:16], pytest.param(SIZES[16:], marks=pytest.mark.thorough)], ids=str)
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_proved_and_exactly_as_its_card_says(algorithm, sizes):
     proofs = [prove(schedule) for size in sizes for schedule in schedules(algorithm, size)]

@@ -63,7 +63,7 @@ def summaries(folder):
     return [json.loads(path.read_text()) for path in sorted(folder.glob("runs/*/summary.json"), key=os.path.getmtime)]
 
 
-@pytest.mark.thorough(except_for=["5"])
+@pytest.mark.thorough
 @pytest.mark.parametrize("ranks", [1, 2, 3, 5, 8, 67 if FULL else 11])
 def test_ring_tree_and_gossip_send_what_the_textbook_says(here, tmp_path, ranks):
     tiny = ["--virtual", ranks, "--hidden", 4, "--steps", 2, "--global-batch", 134]
@@ -103,11 +103,13 @@ def test_a_file_is_an_allreduce_only_if_it_has_no_strategy(tmp_path, monkeypatch
         configured(Config(), "neither.py")
 
 
+@pytest.mark.thorough
 def test_an_ignored_strategy_is_named(here):
     _, out, _ = here("compare", "--strategy", "gossip", "--strategies", "sync", "--steps", 1, "--hidden", 4)
     assert out.splitlines()[1] == "--strategy gossip is ignored: --strategies sync decides that"
 
 
+@pytest.mark.thorough
 def test_a_custom_strategy_and_a_compressor_are_counted_from_what_they_send(here, tmp_path):
     (tmp_path / "rare.py").write_text(
         "from mpitrain.parallel import OwnModels\n"
@@ -274,6 +276,7 @@ def test_the_table_and_the_report_name_unequal_data_and_the_topology(here, tmp_p
     assert here("report")[0] == 0 and title in (tmp_path / "report.html").read_text()
 
 
+@pytest.mark.thorough
 def test_one_rank_gives_way_to_virtual_ones(here, tmp_path):
     code, out, _ = here("compare", "ring", "gossip", "--steps", 1, "--hidden", 4)
     assert code == 0 and out.startswith("one rank exchanges nothing, so this takes --virtual 8; -n gives real ranks\n")

@@ -85,6 +85,7 @@ def test_few_samples_get_enough_epochs_for_a_new_head(command, tmp_path):
     assert "\nepochs = 12\n" in Path("run/config.toml").read_text()  # 54 samples: 9 steps each
 
 
+@pytest.mark.thorough
 def test_another_tokenizer_brings_its_chat_template(command, tmp_path):
     for file in write_model(tmp_path / "tiny", "llama").glob("tokenizer*"):
         file.unlink()
@@ -324,7 +325,6 @@ TRAINING = ("--data", "letters.txt", "--steps", "1")
 
 
 @pytest.mark.jobs
-@pytest.mark.gate
 def test_one_rank_downloads_and_then_the_cache_serves_without_a_network(hub, mpitrain):
     code, _, err = mpitrain("--model", "our/tiny", *TRAINING, ranks=3, **hub.variables)
     assert code == 0, err

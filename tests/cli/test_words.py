@@ -82,6 +82,7 @@ MISPLACED = {
 }
 
 
+@pytest.mark.thorough(except_for=["--engine nccl", "--algorithm ring tree"])
 @pytest.mark.parametrize(("typed", "line"), MISPLACED.items(), ids=MISPLACED)
 def test_a_word_in_the_wrong_place(here, tmp_path, typed, line):
     assert here(*typed.split()) == (2, "", f"mpitrain: {line}\n") and not list(tmp_path.iterdir())

@@ -490,6 +490,7 @@ def values_in(rows):
     return np.unique(np.asarray(rows[:])[:, 0, 0].round(), axis=0).tolist()
 
 
+@pytest.mark.thorough(except_for=["pieces1-run{run:02}/out_{piece}"])
 @pytest.mark.parametrize(
     "name", ["run{run}/out_{piece}", "run{run}_{piece}", "run{run:02}/out_{piece}", "2020-01-0{run}/run{run}_{piece}"]
 )

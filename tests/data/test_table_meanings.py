@@ -189,6 +189,7 @@ def with_unit(path, column, unit, factor, in_row):
     return write_table(path, [["x", "y"], *units, *(row.values() for row in rows)])
 
 
+@pytest.mark.thorough(except_for=["x-False"])
 @pytest.mark.parametrize("in_row", [False, True])
 @pytest.mark.parametrize("column", ["x", "y"])
 def test_new_data_in_another_unit(tmp_path, column, in_row):

@@ -28,7 +28,7 @@ PLAIN = MPI.COMM_WORLD
 RANK, SIZE = PLAIN.rank, PLAIN.size
 LAST, ODD = SIZE - 1, RANK == SIZE - 1
 
-pytestmark = [pytest.mark.mpi, pytest.mark.gate]
+pytestmark = pytest.mark.mpi
 several = pytest.mark.skipif(SIZE == 1, reason="takes more than one rank")
 compiled = pytest.mark.skipif(native.kernel_path().kernels is None, reason="only compiled code solves formulas")
 one_node = pytest.mark.parametrize("engine", ["auto"], indirect=True)

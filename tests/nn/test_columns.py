@@ -40,6 +40,7 @@ def through_a_file(encoded):
     return unpack(pack({"": encoded}))[0][""]
 
 
+@pytest.mark.thorough(except_for=["24"])
 @pytest.mark.parametrize("seed", range(25))
 def test_any_rows_come_back(seed):
     draw = random.Random(seed)

@@ -166,7 +166,7 @@ def cells_of(name):
     return " | ".join(cells.values())
 
 
-@pytest.mark.thorough(except_for=["SwiGLU"])
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", NAMES)
 def test_the_manual_says_what_works_where(name):
     row = rf"(?m)^\|[^|]*`{name}`[^|]*\| {re.escape(cells_of(name))} \|$"

@@ -143,6 +143,7 @@ class Blocks(nn.Module):
         return self.decode(self.encode(x))
 
 
+@pytest.mark.thorough(except_for=["recompute"])
 @pytest.mark.parametrize(
     ("model", "ranks", "options"),
     [

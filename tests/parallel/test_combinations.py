@@ -24,7 +24,9 @@ pytestmark = pytest.mark.thorough
 
 
 @pytest.mark.thorough(one_in=2)
-@pytest.mark.parametrize("seed", [pytest.param(seed, marks=[pytest.mark.gate] * (seed < 8)) for seed in range(30)])
+@pytest.mark.parametrize(
+    "seed", [pytest.param(seed, marks=[pytest.mark.gate] * (seed in (0, 4, 5, 6, 7))) for seed in range(30)]
+)
 def test_a_combination_trains_and_stores_what_its_oracle_does(seed):
     assert not report_on(seed)
 

@@ -51,7 +51,7 @@ def fitted(folder, replicas, shards, *given, **options):
     return on_nodes(program, replicas * shards, shards).results[-1]
 
 
-@pytest.mark.thorough(except_for=["2-2-diloco(every=3)"], one_in=5)
+@pytest.mark.thorough(one_in=5)
 @pytest.mark.parametrize("strategy", STRATEGIES)
 @pytest.mark.parametrize(("replicas", "shards"), [(2, 2), (3, 2), (1, 5), (2, 4), (5, 3)])
 def test_groups_compute_what_plain_replicas_do(replicas, shards, strategy):

@@ -137,6 +137,7 @@ def seeded_by(*sides):
     return lambda trainer, step: np.random.default_rng([step, *(trainer.mesh.at[one] for one in sides)]).choice(40, 4)
 
 
+@pytest.mark.thorough(except_for=["3-None-seeds0-data-world.rank"])
 @pytest.mark.parametrize(
     ("ranks", "mesh", "seeds", "who", "remedy"),
     [

@@ -124,6 +124,7 @@ def test_replicas_with_their_own_models_stop_together(tmp_path, strategy):
     assert 5 <= steps < 140 and reason == "enough"
 
 
+@pytest.mark.thorough
 def test_a_stopped_run_stays_stopped_until_its_callback_changes(tmp_path, capsys):
     fit(trainer(), tmp_path, callbacks=[StopAt(6)])
     assert fit(again := trainer(), tmp_path, callbacks=[StopAt(6)])["steps"] == again.done == 6

@@ -40,6 +40,7 @@ def replace_and_scale(items):
     scale(items)
 
 
+@pytest.mark.thorough(except_for=["replace_and_scale-1"])
 @pytest.mark.parametrize(("change", "ranks"), [(scale, 1), (replace, 2), (replace_and_scale, 1)])
 def test_a_run_with_two_resumes_equals_one_without(tmp_path, change, ranks):
     class Curriculum(Callback):

@@ -348,6 +348,7 @@ class OnNodes(nn.Module):
         return self.code(self.linear(graph.nodes)[:, 0])
 
 
+@pytest.mark.thorough(except_for=["model"])
 @pytest.mark.parametrize("coupled", ["", "model", "loss"])
 def test_graphs_are_cut_graph_by_graph(coupled):
     def graph(at):

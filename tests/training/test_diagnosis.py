@@ -145,7 +145,7 @@ def error_of(folder, fields, mesh="data=1", network=model, *given, **options):
     return str(caught.value)
 
 
-@pytest.mark.thorough(except_for=["seed0", "seed5"], one_in=3)
+@pytest.mark.thorough(one_in=3)
 @pytest.mark.parametrize("seed", [f"seed{number}" for number in range(45)])
 def test_planted_faults_are_named_on_random_meshes(tmp_path, seed, device):
     draw, name = random.Random(seed), list(FAULTS)[int(seed[4:]) % len(FAULTS)]
@@ -174,6 +174,7 @@ def test_planted_faults_are_named_on_random_meshes(tmp_path, seed, device):
     assert ADVICE not in text
 
 
+@pytest.mark.thorough(except_for=["cpu-3"])
 @pytest.mark.parametrize("ranks", [3, 5])
 def test_the_rank_is_that_of_the_sample_though_batch_norm_spreads_its_nan(tmp_path, ranks):
     fields = Fields()
@@ -390,6 +391,7 @@ def test_graphs_and_a_step_of_the_program_are_searched(tmp_path):
         mpitrain.fit(StepTrainer(SoloWorld(), {"net": learner}, step, fields, global_batch=11), tmp_path / "own")
 
 
+@pytest.mark.thorough(except_for=["on the tape-data=1-cpu"])
 @pytest.mark.parametrize("device", ["cpu"], indirect=True)
 @pytest.mark.parametrize("mesh", ["data=1", "space=2"])
 @pytest.mark.parametrize(("column", "value"), [(0, -6), (2, -8)], ids=["on the tape", "in a layer"])

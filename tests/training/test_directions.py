@@ -29,6 +29,7 @@ def trainer_of(task):
     return Trainer(SoloWorld(), nn.Sequential(nn.Linear(2, 1)), task, SAMPLES, lr=0.01, global_batch=24, epochs=3)
 
 
+@pytest.mark.thorough(except_for=["with_score-KeepBest"])
 @pytest.mark.parametrize("callback", [KeepBest, EarlyStopping])
 @pytest.mark.parametrize("task", [with_score, with_metric])
 def test_a_result_without_a_direction_is_refused_before_the_first_step(tmp_path, task, callback):

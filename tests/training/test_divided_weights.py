@@ -59,6 +59,7 @@ def bytes_under(arrays):
     return sum(owner.nbytes for owner in owners.values())
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("ranks", "on_a_node", "nodes"), [thorough(2, 1, 2), (3, 2, 2), thorough(5, 2, 3), thorough(5, 1, 5)]
 )

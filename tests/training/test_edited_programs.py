@@ -112,6 +112,7 @@ def test_a_load_refuses_an_edited_forward(ended, old, new, best):
         mpitrain.load(ended, written(old, new).model, best=best)
 
 
+@pytest.mark.thorough(except_for=["hidden-renamed"])
 @pytest.mark.parametrize(("old", "new"), HARMLESS)
 def test_an_edit_that_changes_no_number_is_none(ended, tmp_path, old, new):
     expected = mpitrain.load(ended, written().model).predict(POINTS)
@@ -130,6 +131,7 @@ def test_an_ended_run_is_not_the_result_of_another_backward(ended):
         fit(trainer(written("* self.gain", "* nn.stop_gradient(1 * self.gain)")), ended)
 
 
+@pytest.mark.thorough
 def test_another_schedule_needs_steps_that_are_left(ended, tmp_path):
     with pytest.raises(UsageError, match="has ended at step 2, and the function as lr gives other rates"):
         fit(trainer(written("else 0.5", "else 0.4")), ended)
@@ -184,6 +186,7 @@ def test_any_mesh_stores_what_load_and_other_ranks_find(tmp_path, options):
     )
 
 
+@pytest.mark.thorough
 def test_a_model_of_graphs_and_one_of_padded_ids_are_tried(tmp_path):
     class Pooling(nn.Module):
         def __init__(self, turn):
@@ -230,7 +233,7 @@ def test_a_load_refuses_another_setting_of_a_layer_but_not_of_dropout_or_of_the_
 NOISES = ["np.random.normal()", "own.normal()", "np.random.default_rng().normal()", "(own.random() < 0.01)"]
 
 
-@pytest.mark.thorough(except_for=["own.normal"])
+@pytest.mark.thorough
 @pytest.mark.parametrize("noise", NOISES)
 def test_a_model_that_draws_numbers_is_no_edit(tmp_path, noise):
     program = partial(written, "(hidden * self.gain)", f"(hidden * self.gain + {noise})")
@@ -252,6 +255,7 @@ def test_trials_leave_the_program_as_it_was(tmp_path):
     assert train(True) == train(False)
 
 
+@pytest.mark.thorough
 def test_trials_leave_slots_and_the_batch_that_is_read_ahead_alone(tmp_path):
     @dataclass(slots=True)
     class Counter:
@@ -319,6 +323,7 @@ def test_a_callback_may_change_the_model_and_the_loss(tmp_path):
         mpitrain.load(tmp_path, written().model)
 
 
+@pytest.mark.thorough
 def test_the_settings_that_a_callback_has_changed_come_back(tmp_path):
     class Calming(Callback):
         def after_step(self, run, done):
@@ -470,6 +475,7 @@ def test_a_head_of_zeros_hides_no_constants(ranks):
         virtual.run(partial(program, seed=None), ranks)
 
 
+@pytest.mark.thorough
 def test_a_module_that_communicates_may_have_constants_of_its_rank(tmp_path):
     class Halo(nn.Module):
         def __init__(self, world, talks):

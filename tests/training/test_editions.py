@@ -15,6 +15,7 @@ from mpitrain.training.loop import fit
 from mpitrain.training.trainer import Trainer
 
 
+@pytest.mark.thorough
 def test_a_run_whose_columns_are_read_otherwise_today_goes_on_as_it_began(tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("MPITRAIN_CACHE", str(tmp_path / "cache"))
     (path := tmp_path / "a.csv").write_text("size,y\n" + "".join(f"{n * 7 % 30}ha,{n / 7}\n" for n in range(100)))

@@ -63,6 +63,7 @@ def command(capsys, tmp_path, monkeypatch):
     return run
 
 
+@pytest.mark.thorough
 def test_a_step_of_8_ranks_is_repeated_on_one_process_to_the_bit(tmp_path):
     exact = {"reproducible": True}
     whole = fitted(tmp_path / "cluster", 8, exact)
@@ -154,6 +155,7 @@ def test_runs_and_the_report_show_what_differs(command, caplog):
         fitted("runs/c", settings=[1])
 
 
+@pytest.mark.thorough
 def test_a_folder_that_nobody_names_is_new_unless_the_job_is_requeued(command, monkeypatch):
     def program(*noises):
         return [fitted(None, options={"epochs": 1}, settings={"noise": noise})["folder"] for noise in noises]

@@ -72,6 +72,7 @@ def export(folder):
 thorough = pytest.mark.thorough
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("ranks", "options"),
     [
@@ -82,6 +83,7 @@ thorough = pytest.mark.thorough
         pytest.param(8, {"shard": "parameters"}, marks=thorough),
     ],
 )
+@pytest.mark.gate
 def test_the_files_have_no_sample_and_predict_what_the_trainer_did(tmp_path, ranks, options):
     job = virtual.run(lambda world: train(world, network(), tmp_path / "run", **options), ranks=ranks)
     predicted, weights = job.results[0]
@@ -110,6 +112,7 @@ class Lazy(nn.Module):
         return self._how[1](self.linear(x), self.state["needed"]) if self.state else self.linear(x)
 
 
+@pytest.mark.thorough(except_for=["<lambda>-<lambda>2"])
 @pytest.mark.parametrize(
     ("make", "use"),
     [
@@ -128,6 +131,7 @@ def test_state_that_only_rare_inputs_or_outputs_show_is_kept(tmp_path, make, use
     assert samples_in((tmp_path / "weights.safetensors").read_bytes()) == 0
 
 
+@pytest.mark.thorough
 def test_what_an_earlier_training_has_left_is_not_made_by_the_program(tmp_path):
     train(SoloWorld(), first := network(), tmp_path / "first")
     for name, model in (("loaded", mpitrain.load(tmp_path / "first", network())), ("same", first)):
@@ -188,6 +192,7 @@ STARTS = {
 }
 
 
+@pytest.mark.thorough(except_for=["init_weights"])
 @pytest.mark.parametrize("start", STARTS)
 def test_a_constant_that_differs_is_refused_with_both_cures(masked, start):
     cures = r'as_stored = \("mask_of_inputs",\) to take the stored array, or not_stored = \("mask_of_inputs",\)'

@@ -117,6 +117,7 @@ def test_a_stage_is_not_blamed_for_what_another_processor_has_sent_it(monkeypatc
     assert set(virtual.run(program, 6).results) == {(None, True)}
 
 
+@pytest.mark.thorough(except_for=["3"])
 @pytest.mark.parametrize("ranks", [2, 3])
 def test_a_model_with_random_numbers_of_its_own_blames_no_core(ranks):
     class Noisy(Wrong):
@@ -154,6 +155,7 @@ def test_cores_get_the_same_numbers_from_a_data_set_with_noise(ranks):
     assert set(virtual.run(program, ranks).results) == {(None, True)}
 
 
+@pytest.mark.thorough(except_for=["once"])
 @pytest.mark.parametrize(
     ("passes", "repeats", "is_telling"),
     [({1: [0]}, 0, True), ({1: range(0, 99, 2)}, 8, True), ({1: range(99), 2: [5]}, 16, False)],
@@ -279,6 +281,7 @@ def test_replicas_that_a_program_sets_apart_are_refused(option):
         virtual.run(program, 2)
 
 
+@pytest.mark.thorough
 def test_other_processors_raise_no_alarm(tmp_path, monkeypatch):
     """The flipped bit stands for other rounding."""
     monkeypatch.setattr(Comparisons, "_kind", lambda self: "other" if self._main.world.rank == 2 else "usual")

@@ -40,6 +40,7 @@ def test_the_command(here, tmp_path, start, rows, is_refused):
     assert (code, REFUSAL in errors) == (2 * is_refused, is_refused), errors
 
 
+@pytest.mark.thorough(except_for=["1-mpitrain.load-from_dataset"])
 @pytest.mark.parametrize("reader", ["load", "from_dataset"])
 @pytest.mark.parametrize("start", ["init_weights", "mpitrain.load", "the same model", "a branch"])
 @pytest.mark.parametrize("ranks", [1, pytest.param(3, marks=pytest.mark.thorough)])
@@ -72,6 +73,7 @@ def test_a_program(tmp_path, ranks, start, reader):
     assert virtual.run(lambda world: main(world, tmp_path / "b", other), ranks).results[0] > 0
 
 
+@pytest.mark.thorough(except_for=["a,b,d-True"])
 @pytest.mark.parametrize(("columns", "is_refused"), [("a,b,c,d,e", True), ("a,b,d", True), ("a,b,c,d,y", False)])
 def test_the_rows_are_known_among_other_columns(here, tmp_path, columns, is_refused):
     assert here("--data", str(write_table(tmp_path / "table.csv", FIRST)), "--folder", "first", "--steps", "5")[0] == 0
@@ -89,6 +91,7 @@ def test_the_rows_are_known_among_other_columns(here, tmp_path, columns, is_refu
     assert (code, REFUSAL in errors) == (2 * is_refused, is_refused), errors
 
 
+@pytest.mark.thorough
 def test_a_run_knows_the_rows_of_the_runs_before_it(here, tmp_path):
     def train(rows, *options):
         return here("--data", str(write_table(tmp_path / f"{rows[0]}.csv", rows)), *options)
@@ -141,6 +144,7 @@ class Flipped:
         return (POINTS[index] + 1) * (1 - 2 * flip), flip
 
 
+@pytest.mark.thorough(except_for=["random"])
 @pytest.mark.parametrize("kind", DRAWS)
 def test_a_resume_keeps_the_best_weights_of_random_targets(tmp_path, kind, caplog):
     held_out = [((point + 1) * (1 - 2 * (at % 2)), at % 2) for at, point in enumerate(POINTS[128:192])]

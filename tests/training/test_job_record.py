@@ -169,6 +169,7 @@ class Noisy:
         return self.batch(np.arange(7)[indices])
 
 
+@pytest.mark.thorough
 def test_noisy_samples_train_as_outside_a_job_and_continue(start):
     def train(end):
         trainer = Trainer(
@@ -185,6 +186,7 @@ def test_noisy_samples_train_as_outside_a_job_and_continue(start):
     assert train(9)["resumed_at"] == 2
 
 
+@pytest.mark.thorough
 def test_a_member_of_an_ensemble_takes_its_own_folder_though_that_has_no_checkpoint(start):
     class Killed(Callback):
         def on_start(self, run):
@@ -203,6 +205,7 @@ def test_a_member_of_an_ensemble_takes_its_own_folder_though_that_has_no_checkpo
     assert member(1)["parameters_sha256"] == expected
 
 
+@pytest.mark.thorough
 def test_a_training_with_another_schedule_begins_anew(start):
     def train(peak, end):
         return on(1, callbacks=[Ending(end)], lr=lambda step, steps: peak * (1 - step / steps))
@@ -216,6 +219,7 @@ def test_a_training_with_another_schedule_begins_anew(start):
 # Progress
 
 
+@pytest.mark.thorough(except_for=["a new folder that is kept"])
 @pytest.mark.parametrize(
     ("paths", "steps", "codes"),
     [
@@ -241,6 +245,7 @@ def test_a_training_that_ends_is_progress_unless_its_result_is_an_old_one(start,
     assert JobRecord.current().is_stuck() is is_stuck
 
 
+@pytest.mark.thorough
 def test_a_study_that_gives_up_its_interrupted_trials_makes_progress(start):
     for number in range(4):
         start(number)
@@ -374,6 +379,7 @@ def test_a_job_of_an_array_of_files_has_their_options_of_that_moment(tmp_path, h
     assert re.findall(r'"steps": (\d+)', script) == ["11", "12"]
 
 
+@pytest.mark.thorough
 def test_a_requeued_job_passes_its_finished_stages(here, monkeypatch):
     monkeypatch.setenv("SLURM_JOB_ID", "7")
     small = "--hidden", 2, "--global-batch", 2500
@@ -384,6 +390,7 @@ def test_a_requeued_job_passes_its_finished_stages(here, monkeypatch):
     assert here(*small, "--folder", "run", "--steps", 2, "--lr", 0.5)[0] == 2  # which this job has never trained
 
 
+@pytest.mark.thorough
 def test_a_requeued_job_finds_the_runs_that_it_has_not_named(here, monkeypatch, tmp_path):
     def runs_after(*rates):
         codes = [here("--hidden", 2, "--global-batch", 2500, "--steps", 2, "--lr", lr)[0] for lr in rates]
@@ -523,6 +530,7 @@ def test_the_refusal_of_a_branch_names_its_start(start):
         mpitrain.fit(trainer, "branch", start="first/checkpoints/3")
 
 
+@pytest.mark.thorough(except_for=["evaluated"])
 @pytest.mark.parametrize("step", [2, 3], ids=["within an epoch", "evaluated"])
 def test_the_best_weights_of_a_branch_are_no_worse_than_its_start(start, step):
     def train(folder, lr, **more):

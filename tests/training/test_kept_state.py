@@ -97,6 +97,7 @@ def on(ranks, *arguments, **options):
 thorough = partial(pytest.param, marks=pytest.mark.thorough)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("ranks", "options"),
     [

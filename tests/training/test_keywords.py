@@ -110,6 +110,9 @@ def test_the_command_and_a_program_train_the_same_weights(here, ranks, options):
     np.testing.assert_equal(load_file("program/weights.safetensors"), load_file("command/weights.safetensors"))
 
 
+@pytest.mark.thorough(
+    except_for=["compress-strategy+compress", "strategy+compress-strategy+compress", "class_weights-class_weights"]
+)
 @pytest.mark.parametrize(
     ("words", "objects"),
     [
@@ -133,6 +136,7 @@ def test_a_word_does_what_its_object_does(words, objects):
     assert trained(5, **words) == trained(5, **objects) != trained(5, algorithm="recursive_doubling")
 
 
+@pytest.mark.thorough
 def test_a_run_that_objects_have_begun_goes_on_with_words(tmp_path):
     def fitted(folder, ranks=2, **keywords):
         def program(world):
@@ -284,6 +288,7 @@ def test_class_weights_are_given_only_once(class_weights):
         Trainer(mpitrain.init("solo"), model(), task, POINTS, lr=0.1, global_batch=8, class_weights=class_weights)
 
 
+@pytest.mark.thorough(except_for=["--mesh data=2 --microbatches 3"])
 @pytest.mark.parametrize("chosen", ["--mesh data=2 --microbatches 3", "--mesh pipeline=2 --microbatches 3"])
 def test_a_resume_keeps_what_the_planner_has_chosen(tmp_path, chosen):
     def program(folder, world, **keywords):

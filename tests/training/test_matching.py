@@ -42,7 +42,7 @@ def first(here):
     assert here("--data", "first.csv", "--folder", "first", "--epochs", 3, "--hidden", 8)[0] == 0
 
 
-@pytest.mark.thorough(except_for=["exported"])
+@pytest.mark.thorough
 @pytest.mark.parametrize("source", ["first", "first/weights.safetensors", "exported"])
 def test_classes_columns_and_categories_are_matched_by_name(here, first, source):
     assert here("checkpoint", "export", "first", "--layout", "mpitrain", "-o", "exported")[0] == 0
@@ -172,6 +172,7 @@ def test_arrays_of_a_program_get_the_scale_of_the_targets(tmp_path):
     assert second.evaluate().score == pytest.approx(np.sqrt(np.mean((expected[:, 0] - 5 * RAW[:, 2]) ** 2)), rel=1e-4)
 
 
+@pytest.mark.thorough
 def test_a_run_that_began_with_its_own_scale_of_targets_keeps_it(tmp_path, monkeypatch, capsys):
     run, samples = prices(tmp_path)
 

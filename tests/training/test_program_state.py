@@ -41,6 +41,7 @@ class Stated(Callback):
         self.seen, self.names = state["seen"], state.get("names", [])
 
 
+@pytest.mark.thorough
 def test_each_rank_gets_its_own_state_back(tmp_path):
     def main(world, epochs):
         train(world, tmp_path, epochs, [callback := Stated(world.rank)])
@@ -86,6 +87,7 @@ def scheduled(world, folder, epochs):
     return trainer.values, [one.step for one in schedule.history], schedule.drawn
 
 
+@pytest.mark.thorough
 def test_a_callback_without_state_trains_as_in_an_unbroken_run(tmp_path):
     whole = virtual.run(partial(scheduled, folder=tmp_path / "whole", epochs=3), ranks=2).results
     for epochs in (1, 2, 3):
@@ -225,6 +227,7 @@ def streamed(world, kind, folder, epochs):
 KINDS = [of_a_closure, of_a_position, of_an_iterator, of_an_iterator_with_noise, of_a_library, Walk, of_the_step]
 
 
+@pytest.mark.thorough(except_for=["of_an_iterator-1"])
 @pytest.mark.parametrize(
     ("kind", "ranks"),
     [(of_numpy, 1), (of_an_iterator, 1), *(pytest.param(kind, 2, marks=pytest.mark.thorough) for kind in KINDS)],
@@ -248,6 +251,7 @@ def test_on_other_ranks_a_stream_repeats_no_batch(tmp_path, kind, before, after)
     assert len(set(numbers)) == 3 * (before + after)
 
 
+@pytest.mark.thorough
 def test_a_model_may_end_the_program_on_inputs_that_a_trial_invents(tmp_path):
     class InKelvin(nn.Module):
         def __init__(self):

@@ -34,6 +34,7 @@ def lines(folder, kind):
     return [one for one in map(json.loads, (folder / "metrics.jsonl").read_text().splitlines()) if one["kind"] == kind]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("strategy", "ranks", "mesh"),
     [
@@ -55,6 +56,7 @@ def test_a_step_has_the_loss_of_the_global_batch(tmp_path, strategy, ranks, mesh
     np.testing.assert_allclose(many, one, rtol=1e-5)
 
 
+@pytest.mark.thorough
 def test_lines_come_during_an_epoch_with_what_was_logged_in_their_steps(tmp_path):
     written = []
 
@@ -68,6 +70,7 @@ def test_lines_come_during_an_epoch_with_what_was_logged_in_their_steps(tmp_path
     assert max(written) > 0
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("strategy", ["dpsgd", "adpsgd"])
 def test_an_epoch_takes_one_mean_of_all_models(tmp_path, strategy):
     def program(world):

@@ -51,6 +51,7 @@ def resumed(folder, make):
     return callback
 
 
+@pytest.mark.thorough(except_for=["now"])
 @pytest.mark.parametrize("clock", [time.time, time.monotonic, datetime.now, lambda: time.time() + HOUR])
 def test_a_time_that_is_set_once_is_set_again_and_the_counter_goes_on(tmp_path, clock):
     def step(self, run):
@@ -383,7 +384,7 @@ PROGRAMS = {
 
 @pytest.mark.parametrize("ranks", [1, 3])
 @pytest.mark.parametrize("name", PROGRAMS)
-@pytest.mark.thorough(except_for=["history-1", "augmentation-1", "variables-1", "loss-1", "samples-1", "namespace-1"])
+@pytest.mark.thorough(except_for=["history-1"])
 def test_a_resumed_run_equals_an_unbroken_one(tmp_path, name, ranks):
     def values(folder, epochs):
         return virtual.run(lambda world: train(folder, epochs, world=world, **PROGRAMS[name]()), ranks=ranks).results

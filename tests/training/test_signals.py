@@ -140,6 +140,7 @@ class Acting(Callback):
         self._action(run)
 
 
+@pytest.mark.thorough
 def test_a_run_is_saved_before_its_first_evaluation_and_after_a_long_one(tmp_path, monkeypatch):
     def saved_before(name):
         found = []
@@ -155,6 +156,7 @@ def test_a_run_is_saved_before_its_first_evaluation_and_after_a_long_one(tmp_pat
     assert len(list(tmp_path.glob("long/checkpoints/15/*.safetensors"))) == 1
 
 
+@pytest.mark.thorough
 def test_a_callback_is_cut_short_where_it_predicts(tmp_path):
     predicted = []
 
@@ -169,6 +171,7 @@ def test_a_callback_is_cut_short_where_it_predicts(tmp_path):
     assert results(tmp_path / "stopped") == results(tmp_path / "straight")
 
 
+@pytest.mark.thorough
 def test_a_kill_while_a_checkpoint_is_replaced_loses_nothing(tmp_path, monkeypatch):
     """The line of the evaluation is written by then, and so are the best weights and the new files."""
     seal = Writer._seal

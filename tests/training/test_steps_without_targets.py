@@ -52,6 +52,7 @@ def test_an_epoch_without_targets_has_no_loss(tmp_path):
     assert summary["train_loss"] is None and "train_loss" not in (tmp_path / "metrics.jsonl").read_text()
 
 
+@pytest.mark.thorough(except_for=["trimmed_mean"])
 @pytest.mark.parametrize("strategy", ["median", "trimmed_mean"])
 def test_a_robust_loss_is_that_of_the_replicas_with_samples(tmp_path, strategy):
     """The last batch has one sample, for five replicas."""

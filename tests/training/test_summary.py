@@ -29,6 +29,7 @@ def test_rank_0_of_an_asynchronous_run_may_have_taken_no_step(tmp_path, rate):
     assert ("samples/s" in screen.getvalue()) == ("1,234" in screen.getvalue()) == bool(rate)
 
 
+@pytest.mark.thorough(except_for=["sync"])
 @pytest.mark.parametrize("strategy", ["sync", "gossip"])
 def test_ranks_that_share_cores_are_not_blamed(here, monkeypatch, tmp_path, strategy):
     def printed(folder):

@@ -52,7 +52,7 @@ WAYS = {
 }
 
 
-@pytest.mark.thorough(except_for=["plain", "replays"])
+@pytest.mark.thorough(except_for=["plain"])
 @pytest.mark.parametrize("way", WAYS)
 def test_a_layer_that_is_never_called_keeps_its_weights(way):
     ranks, options = WAYS[way]
@@ -110,7 +110,7 @@ def squares(outputs, targets):
     return ((outputs - targets) ** 2).sum(axis=1)
 
 
-@pytest.mark.thorough(except_for=["own_step"])
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("ranks", "options"), [(1, {}), (3, {"microbatches": 2}), (3, {"shard": "gradients"}), (2, "own_step")], ids=str
 )

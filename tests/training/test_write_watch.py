@@ -73,7 +73,7 @@ def fitted(folder, *callbacks):
     return program
 
 
-@pytest.mark.thorough(except_for=["plain bf16-after_step", "hybrid-after_step"])
+@pytest.mark.thorough(except_for=["plain bf16-after_step"])
 @pytest.mark.parametrize("hook", ["on_start", "after_step", "after_evaluation"])
 @every_way
 def test_a_pruned_model_is_stored_as_in_plain_float32(tmp_path, way, hook, caplog):
@@ -89,7 +89,7 @@ def test_a_pruned_model_is_stored_as_in_plain_float32(tmp_path, way, hook, caplo
     assert "write" not in caplog.text
 
 
-@pytest.mark.thorough(except_for=["sharded optimiser"])
+@pytest.mark.thorough
 @every_way
 def test_a_callback_that_writes_nothing_changes_no_bit(tmp_path, way):
     watched = on_ranks(way, fitted(tmp_path / "watched", calling("after_step", Trainer.evaluate)), average=0.5)
@@ -145,6 +145,7 @@ def test_an_array_in_the_place_of_a_weight_is_a_write(tmp_path, precision):
     assert np.abs(mpitrain.load(tmp_path, build()).layers["up"].values["weight"]).max() < 0.126
 
 
+@pytest.mark.thorough(except_for=["True"])
 @pytest.mark.parametrize("swaps", [False, True])
 def test_weights_that_are_changed_for_an_evaluation_and_put_back_keep_their_bits(tmp_path, swaps):
     def probe(trainer):

@@ -69,6 +69,7 @@ def test_a_mean_has_the_bits_of_virtual_ranks(node_sizes, collective, name):
         assert call.result.tobytes() == wanted.results[call.rank].tobytes()
 
 
+@pytest.mark.thorough(except_for=["allgather-circulant-node_sizes3", "allgather-recursive_doubling-node_sizes1"])
 @pytest.mark.parametrize("node_sizes", [(2, 2), (3, 3, 3), (5, 5, 2), (1, 4, 4, 3)])
 @pytest.mark.parametrize("outer", ["ring", "circulant", "recursive_doubling"])
 @pytest.mark.parametrize("collective", ["allreduce", "reduce_scatter", "allgather"])

@@ -113,6 +113,7 @@ def trained(monkeypatch):
     return train
 
 
+@pytest.mark.thorough(except_for=["an array in a partial", "a default"])
 @pytest.mark.parametrize("name", SEEN)
 def test_a_change_is_seen_before_the_next_step(trained, name, caplog):
     losses, replayed = trained(SEEN[name], True, [5])

@@ -72,7 +72,7 @@ def test_one_worker_has_no_stale_gradient(case):
     np.testing.assert_allclose(weights("server", 1, **CASES[case]), weights("sync", 1, **CASES[case]), atol=1e-6)
 
 
-@pytest.mark.thorough(except_for=["adamw"])
+@pytest.mark.thorough
 @pytest.mark.parametrize("case", CASES)
 def test_a_resumed_run_has_the_servers_optimiser(case, tmp_path):
     """Five ranks stop, and three go on: other ranks serve other parts."""
@@ -81,6 +81,7 @@ def test_a_resumed_run_has_the_servers_optimiser(case, tmp_path):
     np.testing.assert_allclose(found, weights("sync", 1, **CASES[case]), atol=1e-6)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", ["server", "server(servers=1)", "server(staleness=2)"])
 def test_each_gradient_counts_once_by_its_samples(name):
     """With a tiny rate, staleness does not matter: plain SGD goes down the gradient of all samples."""
