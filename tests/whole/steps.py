@@ -85,6 +85,8 @@ def hash_of(step, root, hashes, is_full):
     """Return a hash of the step's command, Python's version, our variables, and the files that it depends on."""
     variables = sorted(pair for pair in os.environ.items() if pair[0].startswith("MPITRAIN_"))
     digest = hashlib.sha256(repr((step.command, is_full, sys.version, variables)).encode())
+    if step.lists(Path(TABLE)):  # its tests check the table; the times in it do not count
+        digest.update(repr([one[1:] for one in read_steps(root)]).encode())
     for path, content in hashes.items():
         if _depends_on(step, root, path):
             digest.update(os.fsencode(path) + b"\0" + content)
@@ -92,7 +94,7 @@ def hash_of(step, root, hashes, is_full):
 
 
 def _depends_on(step, root, path):
-    if path == Path(TABLE):  # its command counts, and its time does not
+    if path == Path(TABLE):
         return False
     if path.is_relative_to("tests") and path.match("test_*.py"):
         return step.runs(root, path) or any(path.is_relative_to(one) for one in step.folders if one != ".")

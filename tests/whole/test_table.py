@@ -6,6 +6,7 @@ from functools import cache
 from pathlib import Path
 
 import pytest
+from emulated_tests import OF_KERNELS, OF_ONE_PROCESS
 from steps import read_steps
 from suites import PLAIN, SUITES, may_have_tests_of
 
@@ -54,9 +55,9 @@ def test_each_file_of_a_suite_runs_whole_and_again_if_the_folder_that_it_mirrors
 
 
 @pytest.mark.parametrize("step", [step for step in STEPS if "." not in step.folders], ids=lambda step: step.command)
-def test_a_step_lists_what_half_of_its_files_import_and_what_any_of_them_reads(step):
+def test_a_step_lists_what_ten_or_half_of_its_files_import_and_what_any_of_them_reads(step):
     counts = Counter(folder for path in files_of(step) for folder in imported_folders(path))
-    needed = {folder for folder, count in counts.items() if 2 * count >= len(files_of(step))}
+    needed = {folder for folder, count in counts.items() if count >= min(10, len(files_of(step)) / 2)}
     needed = needed.union(*map(named_folders, files_of(step)))
     listed = {folder.removeprefix("-").partition("/")[0] for folder in step.folders}
     listed |= FOLDERS if "mpitrain" in listed else set()
@@ -71,3 +72,9 @@ def test_all_that_the_table_names_exists():
     ] == []
     listed = {folder.removeprefix("-") for step in steps for folder in step.folders}
     assert [one for one in listed if not ((ROOT / one).exists() or (ROOT / "mpitrain" / one).exists())] == []
+
+
+def test_the_step_that_repeats_tests_on_cupy_lists_their_files():
+    (step,) = (one for one in steps_of("cuda") if Path("tests/real_cupy/test_suites_on_cupy.py") in files_of(one))
+    repeated = [*OF_KERNELS, *" ".join(paths for paths, _ in OF_ONE_PROCESS).split()]
+    assert [name for name in repeated if not step.lists(Path("tests", name))] == []

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any
 
 from mpitrain.base.messages.spelling import spelled
+from mpitrain.base.process.assignments import parameters_of
 from mpitrain.base.process.lazy_names import LazyTable
 from mpitrain.base.process.ownership import is_ours
 from mpitrain.collectives.catalogue import listed
@@ -18,7 +19,6 @@ from mpitrain.collectives.graphs import is_graph_file
 from mpitrain.collectives.source_lines import in_words, line_raised
 from mpitrain.errors import UsageError
 from mpitrain.parallel.compressors import COMPRESSORS, Compressor, TopK
-from mpitrain.parallel.strategies.maker import Maker
 from mpitrain.parallel.strategies.strategy import Strategy
 
 STRATEGIES = LazyTable[type[Strategy]](
@@ -56,7 +56,7 @@ NOT_THEIRS = ("seed", "algorithm", "bucket_bytes")
 TRUTHS = {"true": True, "false": False, "1": True, "0": False}
 
 
-def strategy_named(text: str, compress: str | None = None) -> Maker:
+def strategy_named(text: str, compress: str | None = None) -> partial[Strategy]:
     """Look up a strategy by the text that --strategy takes.
 
     Args:
@@ -91,14 +91,14 @@ def strategy_named(text: str, compress: str | None = None) -> Maker:
             given |= {"every": "1"}
     kind = _kind("strategy", name, kinds)
     options = _options("strategy", text, kind, given)
-    return Maker(kind, options | ({} if compressor is None else {"compress": compressor}))
+    return partial(kind, **options, **({} if compressor is None else {"compress": compressor}))
 
 
 def takes_topology(text: str) -> bool:
     """Return whether the text of a strategy leaves its graph to --topology. Another word, such as `ring`, does not."""
     name, given = _parts("strategy", text)
     with suppress(UsageError):
-        return "graph" not in given and strategy_named(name).takes("graph")
+        return "graph" not in given and "graph" in parameters_of(strategy_named(name))
     return False
 
 

@@ -19,10 +19,10 @@ class Maker:
     @classmethod
     def of(cls, given: Callable[..., Any]) -> "Maker":
         """Return the record of what a program has `given`: a class, a function, or a `functools.partial` of one."""
-        if isinstance(given, partial):
+        if isinstance(given, partial) and type(given).__call__ is partial.__call__:
             inner = cls.of(given.func)
             return cls(inner.kind, {**inner.arguments, **given.keywords}, (*inner.leading, *given.args))
-        return given if isinstance(given, cls) else cls(given)
+        return cls(given)
 
     def __call__(self, *given: Any, **keywords: Any) -> Any:
         return self.kind(*self.leading, *given, **{**self.arguments, **keywords})

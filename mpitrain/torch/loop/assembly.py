@@ -123,7 +123,7 @@ def _checked_strategy(
             raise UsageError(f"state.steps: {name}={value!r:.40}: expected a name or a file, as --{name} takes it")
         check_placed({name: value}, "torch")
     is_plain = (options.strategy, options.compress) == ("sync", None)
-    named = Maker(Allreduce) if is_plain else strategy_named(options.strategy, options.compress)
+    named = Maker.of(Allreduce if is_plain else strategy_named(options.strategy, options.compress))
     making = named.with_fitting(algorithm=options.algorithm)
     run = Description(options=options, torch_loop=True, exchange=Exchange.of(making), ranks=ranks_of(world))
     rules.check_ranges(options)

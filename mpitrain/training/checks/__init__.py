@@ -9,7 +9,8 @@ after each step               Trainer._check_after_step,      diagnosis.py, if t
                               StepLearner.learn
 after an evaluation           TrainingLoop._evaluate          diagnosis.py, if the held-out loss is not finite
 after steps 1, 2, 4 ... last  BaseTrainer._count_steps        same_model.py: the learning rates
-before an evaluation or save  HardwareChecks, loop/checks.py  hardware.py; same_model.py: the learning rates
+at a start, evaluation, save  HardwareChecks, loop/checks.py  hardware.py; same_model.py: the learning rates
 at a start, save or resume    ProgramTrials, loop/edits.py    trial.py, which uses readings.py
+for a file of weights         BaseTrainer.weights, state_of   trial.py: which state of custom layers the outputs need
 in a program's tests          mpitrain.testing                first_difference.py
 """

@@ -235,7 +235,7 @@ class Config(Options):
     @as_flags()
     def making(self) -> Maker:
         """What makes the strategy; on a mesh with `shard`, the one between replicas."""
-        return placed(strategy_named(self.strategy, self.compress), self)
+        return placed(Maker.of(strategy_named(self.strategy, self.compress)), self)
 
     def load(
         self,

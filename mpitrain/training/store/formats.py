@@ -21,7 +21,7 @@
     16   the same, with marks for any layer, and several for one; a batch norm has the setting `local`;
          the attributes of custom layers, and each rank's state of callbacks, streams and generators (rank_states.py);
          those of custom optimisers and strategies; the steps that each parameter has missed;
-         which strategy has made the state, and the robust mean of the running statistics (trainer/state.py)
+         which strategy has made the state, and the robust mean of the running statistics (weights/saving.py)
     17   the same; long lists of callbacks by columns (nn/columns.py), the arrays of the samples that callbacks have
          changed, and which attributes of custom layers belong in a file of weights (nn/state_in_weights.py)
 

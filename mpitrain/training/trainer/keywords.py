@@ -93,7 +93,7 @@ def refuse_keyword(taker: type, known: Collection[str], name: str, value: object
     """Raise `TypeError` for a keyword that is neither a parameter of a class, nor `known`. Say what to write."""
     known = {*known, *inspect.signature(taker).parameters} - {"options"}
     remedies = [f"give it to {other}" for other, names in TAKEN_ELSEWHERE.items() if name in names]
-    if isinstance(strategy, str) and strategy not in ("", "sync") and strategy_named(strategy).takes(name):
+    if isinstance(strategy, str) and strategy not in ("", "sync") and Maker.of(strategy_named(strategy)).takes(name):
         remedies.append(f"use strategy='{strategy.partition('(')[0]}({name}={value})'")
     aliases = {(one.alias or "")[2:].replace("-", "_"): option for option, one in OPTIONS.items()}
     meant = [aliases[name]] if aliases.get(name) in known else get_close_matches(name, known, 1, cutoff=0.75)
@@ -230,7 +230,7 @@ def _strategy(world: World, keywords: Mapping[str, Any], asked: Options) -> tupl
     if not isinstance(algorithm, str | None):
         exchange["algorithm"] = algorithm
     if isinstance(making, str):
-        making = strategy_named(asked.strategy, asked.compress)
+        making = Maker.of(strategy_named(asked.strategy, asked.compress))
     elif not callable(making):
         raise TypeError(f"strategy={making!r}: expected a name such as 'gossip', or a class of mpitrain.parallel")
     else:
@@ -271,9 +271,9 @@ def _with_object(options: Options, making: Maker) -> Options:
 def _compressing(making: Maker, compress: str) -> Maker:
     """Return what makes a strategy that is given as a class, with the compressor of a word."""
     if making.kind in SYNCHRONOUS:
-        return strategy_named("sync", compress)
+        return Maker.of(strategy_named("sync", compress))
     if making.kind is STRATEGIES["diloco"]:  # whose class depends on the compressor
-        return strategy_named("diloco", compress).with_arguments(**making.arguments)
+        return Maker.of(strategy_named("diloco", compress)).with_arguments(**making.arguments)
     if not making.takes("compress"):
         raise UsageError(
             f"compress={compress!r}: expected none with {making.name}, which does not take `compress`; or "

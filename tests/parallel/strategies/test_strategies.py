@@ -2,6 +2,7 @@
 
 import json
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -15,6 +16,7 @@ from mpitrain.data import load
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.interconnect import Network, Straggler
 from mpitrain.parallel.strategies.catalogue import strategy_named
+from mpitrain.parallel.strategies.maker import Maker
 from mpitrain.training.command.build import build
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.train import run_training
@@ -219,7 +221,7 @@ def test_a_strategy_from_a_file_of_ones_own(tmp_path):
         "class Alone(OwnModels):\n    '''Never exchanges anything.'''\n"
     )
     assert run(config(tmp_path / "runs", strategy=str(path)), 2)["apart"] > 0.01
-    assert strategy_named(f"{path}:Alone").name == "Alone"
+    assert strategy_named(f"{path}:Alone").func.__name__ == "Alone"
     with pytest.raises(UsageError, match=r"mine\.py:Other': expected .*mine\.py:Alone"):
         strategy_named(f"{path}:Other")
 
@@ -230,8 +232,8 @@ def test_the_parameters_of_a_custom_strategy_are_what_was_typed(tmp_path):
         "from mpitrain.parallel import OwnModels\n"
         "class Mine(OwnModels):\n    def __init__(self, *given, late=True, mu=0.01, warm=5, **options): ...\n"
     )
-    assert strategy_named(f"{path}(late=False, mu=10, warm=0)").arguments == {"late": False, "mu": 10, "warm": 0}
-    assert strategy_named(f"{path}(late=true)").arguments == {"late": True}
+    assert strategy_named(f"{path}(late=False, mu=10, warm=0)").keywords == {"late": False, "mu": 10, "warm": 0}
+    assert strategy_named(f"{path}(late=true)").keywords == {"late": True}
     assert refused(strategy_named, f"{path}(late=off)").endswith("late=off: expected true or false")
 
 
@@ -345,3 +347,15 @@ def test_a_graph_from_a_file_of_ones_own(tmp_path):
     for compress in (None, "bf16"):
         with pytest.raises(UsageError, match="its ranks do not take means; use sgp"):
             run(replace(settings, strategy=f"dpsgd(graph={path})", compress=compress), 4)
+
+
+def test_the_record_of_a_partial_calls_what_the_partial_calls():
+    class Doubling(partial):
+        def __call__(self, *given, **keywords):
+            return 2 * super().__call__(*given, **keywords)
+
+    def digits(a, b, c=0, d=0):
+        return 1000 * a + 100 * b + 10 * c + d
+
+    for given in (partial(digits, 1, c=3), partial(partial(digits, c=5), 1, c=3), Doubling(digits, 1, c=3)):
+        assert Maker.of(given).with_arguments(d=4)(2) == given(2, d=4)
