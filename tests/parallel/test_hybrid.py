@@ -215,7 +215,7 @@ class Delayed(optim.Optimiser):
         self.own["past"][...] = self.own["past"][1].copy(), gradients
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=2)
 @pytest.mark.parametrize(
     "options", [{}, {"strategy": "local"}, {"mesh": None, "shard": "optimiser"}, {"mesh": "tensor=2"}], ids=str
 )

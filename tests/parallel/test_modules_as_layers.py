@@ -170,7 +170,7 @@ class Plain(nn.Module):
         return self.c(np.tanh(self.a(x)))
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=3)
 @pytest.mark.parametrize(
     ("name", "compress"),
     [*((name, None) for name in STRATEGIES), ("sync", "powersgd"), ("sync", "topk"), ("dpsgd", "topk")],
@@ -273,7 +273,7 @@ class Speaker(nn.Module):
         return self.head(x)
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=2)
 @pytest.mark.parametrize(
     ("mesh", "experts", "options"),
     [

@@ -114,7 +114,7 @@ def test_one_rank_stops_all_at_once(tmp_path, ranks):
     assert {(summary["steps"], summary["stopped"]) for summary in summaries} == {(6, "enough")}
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=2)
 @pytest.mark.parametrize("strategy", ["local", "sgp", "adpsgd", "server"])
 def test_replicas_with_their_own_models_stop_together(tmp_path, strategy):
     def program(world):

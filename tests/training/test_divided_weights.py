@@ -138,7 +138,7 @@ def deep_model(monkeypatch, folder, name):
     return write_model(folder / "model", name, "bfloat16"), architecture
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=3)
 @pytest.mark.parametrize(
     ("name", "ranks", "on_a_node", "options"),
     [

@@ -152,7 +152,7 @@ def test_other_class_weights_and_another_metric_are_edits(tmp_path):
         train(factor=2)
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=2)
 @pytest.mark.parametrize(
     "options",
     [

@@ -300,7 +300,7 @@ def test_a_profile_has_the_operations_and_the_memory_of_each_layer(command, monk
     assert "<td>gate (Gate)" in Path("report.html").read_text()
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=2)
 @pytest.mark.parametrize(
     ("name", "options"),
     [

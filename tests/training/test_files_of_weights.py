@@ -72,7 +72,6 @@ def export(folder):
 thorough = pytest.mark.thorough
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("ranks", "options"),
     [
@@ -83,7 +82,6 @@ thorough = pytest.mark.thorough
         pytest.param(8, {"shard": "parameters"}, marks=thorough),
     ],
 )
-@pytest.mark.gate
 def test_the_files_have_no_sample_and_predict_what_the_trainer_did(tmp_path, ranks, options):
     job = virtual.run(lambda world: train(world, network(), tmp_path / "run", **options), ranks=ranks)
     predicted, weights = job.results[0]

@@ -92,7 +92,7 @@ WAYS = {
 }
 
 
-@pytest.mark.thorough(except_for=["alone"])
+@pytest.mark.thorough(except_for=["alone"], one_in=2)
 @pytest.mark.parametrize("way", WAYS)
 def test_a_training_continues_its_own_folder_and_passes_over_that_of_another_loss(start, way, caplog):
     ranks, options = WAYS[way]

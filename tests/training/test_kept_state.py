@@ -97,7 +97,7 @@ def on(ranks, *arguments, **options):
 thorough = partial(pytest.param, marks=pytest.mark.thorough)
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=3)
 @pytest.mark.parametrize(
     ("ranks", "options"),
     [

@@ -87,7 +87,7 @@ def assert_same(found, expected, **tolerance):
         np.testing.assert_allclose(found[name], expected[name], err_msg=name, **{"rtol": 0} | tolerance)
 
 
-@pytest.mark.thorough(except_for=["alone-open"])
+@pytest.mark.thorough(except_for=["alone-open"], one_in=3)
 @pytest.mark.parametrize(("way", "end"), [*zip(WAYS, cycle(["open", "closed", "dropped"]))])
 def test_a_second_trainer_starts_with_the_numbers_of_the_first(way, end):
     ranks, options = WAYS[way]
@@ -109,7 +109,7 @@ def test_a_second_trainer_starts_with_the_numbers_of_the_first(way, end):
     virtual.run(program, ranks, network="cluster")
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=3)
 @pytest.mark.parametrize("way", WAYS)
 def test_weights_that_are_loaded_are_trained_on_as_by_a_new_trainer(way):
     ranks, options = WAYS[way]
@@ -346,7 +346,7 @@ def test_the_learners_of_a_step_keep_their_weights():
 SMALL = ["bf16", "fp16, frozen", "sharded bf16", "hybrid", "shared bf16", "shared in groups", "local"]
 
 
-@pytest.mark.thorough(except_for=["shared bf16-kept"])
+@pytest.mark.thorough(except_for=["shared bf16-kept"], one_in=3)
 @pytest.mark.parametrize("how", ["loop", "kept", "assigned", "callback"])
 @pytest.mark.parametrize("way", SMALL)
 def test_small_writes_add_up_in_half_precision(tmp_path, way, how):
@@ -527,7 +527,7 @@ def test_a_module_and_a_step_use_the_call_of_a_subclass():
     assert step_trainer_of(SoloWorld(), Silenced(4, 2)).step().loss == 0
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=2)
 @pytest.mark.parametrize("stop_at", [pytest.param(None, marks=pytest.mark.thorough), 2])
 @pytest.mark.parametrize("ranks", [1, pytest.param(3, marks=pytest.mark.thorough)])
 def test_a_run_that_has_skipped_every_step_does_not_end_well(tmp_path, ranks, stop_at):

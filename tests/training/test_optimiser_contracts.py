@@ -229,7 +229,7 @@ class Hoarding(optim.Optimiser):
         self.values -= lr * factor * self._factor * (self.velocity + self._past[0] + self.lazy["sum"] + self.second)
 
 
-@pytest.mark.thorough(except_for=["plain"])
+@pytest.mark.thorough(except_for=["plain"], one_in=2)
 @pytest.mark.parametrize(
     ("ranks", "options"),
     [
@@ -329,7 +329,7 @@ class WarmingUp(DataParallel):
         return super().step(lr * self.taken / 6)
 
 
-@pytest.mark.thorough(except_for=["Elastic-None"])
+@pytest.mark.thorough(except_for=["Elastic-None"], one_in=2)
 @pytest.mark.parametrize("mesh", [None, "data=2,shard=2", "data=2,pipeline=2"])
 @pytest.mark.parametrize("strategy", [Elastic, WarmingUp])
 def test_a_strategy_resumes_with_the_state_that_it_has_not_declared(tmp_path, capsys, strategy, mesh):

@@ -269,13 +269,13 @@ REPRODUCIBLE = [
 ]
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=3)
 @pytest.mark.parametrize(("ranks", "options"), MESHES)
 def test_terms_are_those_of_one_rank(ranks, options):
     assert_same(trained(ranks, penalised, CLASSES, DATA["ignored"], **options), penalised_alone())
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=2)
 @pytest.mark.parametrize(("ranks", "options"), REPRODUCIBLE)
 def test_reproducible_terms_have_the_same_bits(ranks, options):
     found = trained(ranks, penalised, CLASSES, DATA["ignored"], reproducible=True, **options)

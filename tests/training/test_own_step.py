@@ -137,7 +137,7 @@ def test_one_learner_takes_the_steps_of_a_trainer():
     assert np.allclose(own.values, usual.values, atol=1e-6)
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=2)
 @pytest.mark.parametrize("ranks", [1, 5, *(pytest.param(ranks, marks=pytest.mark.thorough) for ranks in (2, 3, 8))])
 def test_many_ranks_equal_one(on_one_rank, ranks):
     for found in virtual.run(partial(trained, strategy=partial(DataParallel, bucket_bytes=1)), ranks).results:

@@ -34,7 +34,7 @@ def lines(folder, kind):
     return [one for one in map(json.loads, (folder / "metrics.jsonl").read_text().splitlines()) if one["kind"] == kind]
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=2)
 @pytest.mark.parametrize(
     ("strategy", "ranks", "mesh"),
     [

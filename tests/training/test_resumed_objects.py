@@ -384,7 +384,7 @@ PROGRAMS = {
 
 @pytest.mark.parametrize("ranks", [1, 3])
 @pytest.mark.parametrize("name", PROGRAMS)
-@pytest.mark.thorough(except_for=["history-1"])
+@pytest.mark.thorough(except_for=["history-1"], one_in=3)
 def test_a_resumed_run_equals_an_unbroken_one(tmp_path, name, ranks):
     def values(folder, epochs):
         return virtual.run(lambda world: train(folder, epochs, world=world, **PROGRAMS[name]()), ranks=ranks).results

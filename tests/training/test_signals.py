@@ -106,7 +106,7 @@ def on(ranks, function, *arguments, **options):
     return mpitrain.virtual.run(lambda world: function(world, *arguments, **options), ranks).results
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=3)
 @pytest.mark.parametrize(
     ("ranks", "step", "options"),
     [

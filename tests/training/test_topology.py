@@ -48,7 +48,7 @@ def train(strategy, topology, steps=150, size=5, **options):
     return np.array(masters), losses[0]
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=3)
 @pytest.mark.parametrize("graph", GRAPHS)
 @pytest.mark.parametrize("strategy", ["gossip", "dpsgd", "sgp", "tracking", "quasi_global", "diloco(every=4)"])
 def test_every_strategy_learns_on_every_graph(strategy, graph):
@@ -71,7 +71,7 @@ def test_a_function_of_the_round_trains_like_the_list_of_its_graphs(strategy):
     np.testing.assert_array_equal(train(strategy, graphs, 40)[0], train(strategy, GRAPHS["function"], 40)[0])
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=2)
 @pytest.mark.parametrize("size", [1, 2, 5, 8])
 @pytest.mark.parametrize("strategy", ["adpsgd", "relaysum"])
 def test_strategies_without_weights_learn_along_the_edges(strategy, size):

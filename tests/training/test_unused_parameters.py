@@ -52,7 +52,7 @@ WAYS = {
 }
 
 
-@pytest.mark.thorough(except_for=["plain"])
+@pytest.mark.thorough(except_for=["plain"], one_in=3)
 @pytest.mark.parametrize("way", WAYS)
 def test_a_layer_that_is_never_called_keeps_its_weights(way):
     ranks, options = WAYS[way]

@@ -73,7 +73,7 @@ def fitted(folder, *callbacks):
     return program
 
 
-@pytest.mark.thorough(except_for=["plain bf16-after_step"])
+@pytest.mark.thorough(except_for=["plain bf16-after_step"], one_in=3)
 @pytest.mark.parametrize("hook", ["on_start", "after_step", "after_evaluation"])
 @every_way
 def test_a_pruned_model_is_stored_as_in_plain_float32(tmp_path, way, hook, caplog):

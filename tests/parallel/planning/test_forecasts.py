@@ -162,7 +162,7 @@ def test_the_idle_share_of_a_pipeline_is_the_papers():
     assert forecast_of(network, samples, arrangement, free, 90).timing.idle == pytest.approx(3 / 12, abs=0.01)
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=3)
 @pytest.mark.parametrize(
     ("name", "precision", "options"),
     [

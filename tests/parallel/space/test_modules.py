@@ -145,7 +145,7 @@ CONTAINERS = {
 }
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=3)
 @pytest.mark.parametrize(("mesh", "recompute"), [("space=2", False), ("space=3", True), ("space=8", False)])
 @pytest.mark.parametrize("own", [Block, Sine, OwnLinear])
 @pytest.mark.parametrize("container", CONTAINERS)

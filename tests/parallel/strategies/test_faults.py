@@ -154,7 +154,7 @@ def test_a_gossip_without_a_wait_is_told_of_it():
         trained("gossip", [CRASH], wait=None)
 
 
-@pytest.mark.thorough
+@pytest.mark.thorough(one_in=2)
 @pytest.mark.parametrize("average", [0, 0.9])
 @pytest.mark.parametrize("strategy", ["gossip", "sgp"])
 def test_the_stored_model_is_the_one_that_is_scored_and_has_nothing_of_a_crashed_rank(tmp_path, strategy, average):

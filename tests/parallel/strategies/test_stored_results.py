@@ -38,7 +38,7 @@ def scores_of(logits):
 EVERY = [*STRATEGIES, *(f"{name}+topk" for name in COMPRESSED)]
 
 
-@pytest.mark.thorough(except_for=["sgp-4", "gossip+topk-4"])
+@pytest.mark.thorough(except_for=["sgp-4", "gossip+topk-4"], one_in=3)
 @pytest.mark.parametrize("ranks", [pytest.param(one, marks=pytest.mark.thorough) for one in (1, 2, 3, 8)] + [4])
 @pytest.mark.parametrize("text", EVERY)
 def test_the_score_of_the_summary_is_that_of_the_stored_weights(tmp_path, text, ranks):
