@@ -261,11 +261,6 @@ $(VENV)/installed-gpu: $(PACKAGE) | $(BIN)/python
 	$(SETTINGS_OF_$(MPI))
 	@touch $@
 
-# The largest package alone, which the gate installs while the extension compiles.
-$(VENV)/has-torch: $(CONSTRAINTS) | $(BIN)/python
-	$(BIN)/python -m pip install --quiet --no-compile $(CONSTRAINTS:%=--constraint %) torch
-	@touch $@
-
 # The tools of the tests, and one extra. Few of their modules are used: Python compiles those itself.
 READERS = $(if $(filter test-frameworks test-published test-torch test-trainers,$*),,data$(COMMA)onnx$(COMMA))
 $(VENV)/installed-%: $(PACKAGE) $(CONSTRAINTS) | $(BIN)/python

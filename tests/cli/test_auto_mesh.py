@@ -67,7 +67,6 @@ def test_the_microbatches_of_an_earlier_mesh_are_not_kept(here, tmp_path):
     assert "microbatches" not in stored(tmp_path)[0]
 
 
-@pytest.mark.gate
 @pytest.mark.thorough
 def test_a_reproducible_run_has_the_bits_of_one_rank(here, tmp_path):
     same = (*MODEL, "--reproducible", "--reproducible-parts", 4, "--steps", 2)

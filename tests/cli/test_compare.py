@@ -47,6 +47,7 @@ def test_a_wrong_name_is_refused_before_anything_runs(tmp_path):
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.thorough
 def test_a_strategy_that_diverges_is_a_row(here, monkeypatch):
     train = trials.run_training
 

@@ -16,7 +16,6 @@ def evaluations(tmp_path):
     return {line["step"]: (line["test_accuracy"], -line["test_loss"]) for line in lines if "test_accuracy" in line}
 
 
-@pytest.mark.gate
 @pytest.mark.thorough
 def test_a_run_stops_early_keeps_its_best_and_goes_on_with_more_patience(here, tmp_path):
     code, out, err = here(*OPTIONS, "--epochs", 50, "--eval-every", 3, "--patience", 2)

@@ -196,7 +196,7 @@ WAITS = {
 }  # fmt: skip
 
 
-@pytest.mark.thorough(except_for=["comm.Barrier"])
+@pytest.mark.thorough
 @pytest.mark.parametrize("line", WAITS)
 def test_each_wait_in_words(mpitrain, write, line):
     """Rank 0 has ended: who waits for it, or for anybody, waits in vain."""
@@ -337,7 +337,7 @@ WRONG_TYPES = {
 }
 
 
-@pytest.mark.thorough(except_for=["comm.Bcast"])
+@pytest.mark.thorough
 @pytest.mark.parametrize("line", WRONG_TYPES)
 def test_a_buffer_of_the_wrong_type_is_named(mpitrain, write, line):
     names = "comm, long, short = MPI.COMM_WORLD, np.ones(3), np.ones(3, 'i')"

@@ -42,6 +42,7 @@ def test_a_device_draws_the_same_text(run, capfdbinary):
     assert on_device == on_host and on_host[0] == 0
 
 
+@pytest.mark.thorough
 def test_the_likeliest_byte_is_the_only_one_of_the_top_one(run, capfdbinary):
     sure = [
         generated(run, capfdbinary, "--nbytes", "9", *options)[1]

@@ -136,7 +136,6 @@ def test_photos_and_arrays_of_another_range(told, here, tmp_path):
     )
 
 
-@pytest.mark.gate
 @pytest.mark.thorough
 def test_texts_with_labels_are_learnt(told, tmp_path):
     random = np.random.default_rng(0)

@@ -115,7 +115,6 @@ def little_memory(monkeypatch, nbytes):
     monkeypatch.setattr(frozen_network, "memory_for_each_rank", lambda *_: (nbytes, "that is free here"))
 
 
-@pytest.mark.gate
 @pytest.mark.thorough
 def test_nodes_divide_weights_that_are_too_large_for_one(command, placements, monkeypatch):
     command("--data numbers.npz --hidden 64 64 64 64 64 64 64 --epochs 1 --folder deep")

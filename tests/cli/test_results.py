@@ -45,7 +45,6 @@ def test_an_imbalanced_table_is_told_from_guessing(here, table, tmp_path):
     assert "confusion matrix" in page and "&lt;b&gt;[red]rare" in page and RARE not in page
 
 
-@pytest.mark.gate
 @pytest.mark.thorough
 def test_class_weights_find_the_rare_class_and_eval_shows_it(here, table, tmp_path):
     out = here(*OPTIONS, "--target", "kind", "--inputs", "x", "--class-weights", "balanced", "--virtual", 2)[1]

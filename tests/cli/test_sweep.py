@@ -278,7 +278,6 @@ def test_started_again_it_trains_only_further_trials(here):
     assert {line.partition(":")[0] for line in err.splitlines()} == rows(out).keys() - first.keys() != set()
 
 
-@pytest.mark.gate
 @pytest.mark.thorough
 def test_other_options_are_refused_by_name(here):
     def refusal(*arguments, folder="F"):

@@ -568,6 +568,7 @@ def test_a_file_that_is_written_again_is_read_anew_while_earlier_samples_live(tm
         assert loaded[-1].schema.mean == pytest.approx([value], abs=0.1)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("options", [{"target": "u,v", "lead": 1}, {**LEAD, "inputs": "u,v"}, MAPS], ids=str)
 @pytest.mark.parametrize(
     "names", [("run{at}", "run{at}_v"), ("u_{at}", "v_{at:02}"), ("u/{at}/u_{side}", "v_{side}_{at}")], ids=str

@@ -66,7 +66,6 @@ HUGE = [
 ]
 
 
-@pytest.mark.gate
 @pytest.mark.thorough(except_for=["source4", "source14"])
 @pytest.mark.parametrize("source", ENDLESS + HUGE, ids=lambda source: f"source{(ENDLESS + HUGE).index(source)}")
 def test_a_template_without_an_end_is_refused(source):

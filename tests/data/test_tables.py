@@ -158,7 +158,6 @@ CELL = st.sampled_from(["a", "b c", 'say "hi"', "x,y", "two\nlines", "", " é ",
 NUMBER = st.sampled_from(["1", "-2.5", "1e3", "", " 7", "NA", "n/a", "+.5"])
 
 
-@pytest.mark.gate
 @pytest.mark.thorough
 @settings(max_examples=25, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(

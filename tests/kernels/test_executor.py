@@ -13,6 +13,7 @@ from cases import CALLED
 from deadlines import LIMIT
 from kernel_paths import ROOT, every_path, forced
 from one_node import BUFFER_BYTES, WAYS, channels, layout_of, parts
+from suites import FULL
 
 from mpitrain.collectives import direct
 from mpitrain.collectives.algorithm import KINDS
@@ -128,7 +129,7 @@ def program(tmp_path_factory):
     return sanitized(tmp_path_factory.mktemp("sanitized"))
 
 
-@pytest.mark.parametrize("size", [2, 3, 5, 8])
+@pytest.mark.parametrize("size", [2, 3, 5, *[8] * FULL])
 def test_threads_as_ranks_have_no_race(program, size, monkeypatch):
     monkeypatch.setattr(tables, "TRANSFERRED_FROM", 8)
     kinds = [kind for kind in CALLED if kind[1] != "neighbour_exchange" or size % 2 == 0]

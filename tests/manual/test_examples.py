@@ -19,7 +19,7 @@ ELSEWHERE = {
 LONGER = {"heat_surrogate.py": 64, "molecules.py": 76}
 """The lines of those that compute their data from a physical model."""
 
-IN_THE_GATE = ("gated_layer.py", "two_towers.py")
+IN_THE_GATE = ("two_towers.py",)
 
 
 @pytest.mark.docs(one_in=2)

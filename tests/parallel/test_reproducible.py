@@ -83,7 +83,6 @@ def test_without_the_option_the_bits_differ():
     assert on("data=1", "gpt", reproducible=False)[0][2] != on("data=3", "gpt", reproducible=False)[0][2]
 
 
-@pytest.mark.gate
 @pytest.mark.thorough(except_for=["1-gradients"])
 @pytest.mark.parametrize(("ranks", "shard"), [(3, "optimiser"), (5, "gradients"), (3, "parameters"), (1, "gradients")])
 def test_sharded(ranks, shard):
@@ -118,7 +117,6 @@ def test_a_rank_whose_place_in_the_collective_has_no_part_helps_others():
     assert_same_bits("data=6,pipeline=2", "ties", 6, shard="optimiser", pipeline="interleaved")
 
 
-@pytest.mark.gate
 @pytest.mark.thorough
 def test_a_stop_and_a_resume_on_other_ranks():
     def stopped(trainer):

@@ -55,6 +55,7 @@ def resume(tmp_path, monkeypatch):
     return run
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "stored",
     [

@@ -149,7 +149,6 @@ X = drawn(30, 7, 9, 2)
 TINY = "--channels", 4, 4, "--progress", "none"
 
 
-@pytest.mark.gate
 @pytest.mark.thorough
 def test_masks_from_the_first_look_to_the_export(here, tmp_path):
     masks = np.where(X[..., 0] > 0, 255, 0).astype(np.uint8)

@@ -288,7 +288,6 @@ def test_other_processors_raise_no_alarm(tmp_path, monkeypatch):
     assert fit(3, tmp_path, Flip(2, "values"))[0]["steps"] == 12
 
 
-@pytest.mark.gate
 @pytest.mark.thorough
 @pytest.mark.parametrize(("keep", "eval_every", "count"), [(2, None, 1), (2, 1000, 1), (3, 1000, 20)])
 def test_a_full_batch_training_saves_by_the_clock(tmp_path, keep, eval_every, count):

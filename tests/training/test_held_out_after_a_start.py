@@ -31,7 +31,7 @@ def write_table(path, rows):
     [(REORDERED, True), (FIRST, False), (LONGER, False), (OTHER, False)],
     ids=["reordered", "same", "longer", "other"],
 )
-@pytest.mark.thorough(except_for=["reordered", "longer"])
+@pytest.mark.thorough
 def test_the_command(here, tmp_path, start, rows, is_refused):
     write_table(tmp_path / "table.csv", FIRST)
     assert here(*["--data", "table.csv", "--folder", "first", "--steps", "5"])[0] == 0

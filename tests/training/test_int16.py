@@ -144,7 +144,6 @@ def test_the_summary_says_if_no_product_was_large(tmp_path, batch):
         assert ("int16_unused" in mpitrain.fit(trainer, tmp_path)) == (batch == 8)
 
 
-@pytest.mark.gate
 @pytest.mark.thorough
 def test_commands_switch_it_on_and_off(here, tmp_path):
     rows = X.reshape(-1, WIDTH)

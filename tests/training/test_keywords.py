@@ -65,7 +65,7 @@ def test_every_option_that_concerns_a_trainer_is_a_keyword():
     assert wanted == {name for name, one in OPTIONS.items() if one.keyword}
 
 
-@pytest.mark.thorough(except_for=["tree", "gossip", "adamw"], one_in=3)
+@pytest.mark.thorough(one_in=3)
 @pytest.mark.parametrize(
     ("ranks", "options"),
     [

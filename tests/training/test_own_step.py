@@ -321,7 +321,6 @@ def test_what_each_rank_keeps_for_itself_continues(tmp_path):
     assert continued == straight
 
 
-@pytest.mark.gate
 @pytest.mark.thorough
 def test_a_run_that_continues_equals_one_that_never_stopped(tmp_path):
     straight = fit(gan(epochs=3), tmp_path / "straight", progress="none")
@@ -333,7 +332,6 @@ def test_a_run_that_continues_equals_one_that_never_stopped(tmp_path):
         assert found == expected
 
 
-@pytest.mark.gate
 @pytest.mark.thorough
 def test_a_run_continues_on_other_ranks_and_with_another_strategy(tmp_path, on_one_rank):
     def program(world, steps, **options):
@@ -359,7 +357,6 @@ def test_a_signal_saves_the_run(tmp_path):
     assert summary["resumed_at"] == 2 and summary["parameters_sha256"] == straight["parameters_sha256"]
 
 
-@pytest.mark.gate
 @pytest.mark.thorough
 @pytest.mark.parametrize(
     ("change", "told"),

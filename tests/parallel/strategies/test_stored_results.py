@@ -152,6 +152,7 @@ class Faulty:
         return POINTS[240:][indices], LABELS[240:][indices]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("text", "factor", "mesh", "ranks"),
     [
