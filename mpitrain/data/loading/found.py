@@ -34,7 +34,7 @@ class Found(NamedTuple):
     recorded: bool = False  # neighbours look alike, so numbers to predict are held out in blocks
     keys: Keys | None = None
     channels: Sequence[str] = ()  # a name for each channel; one that has none is not normalised
-    resized: bool = False  # the images are already as a published model expects them
+    resized: bool = False  # the images are already as a pretrained model expects them
     has_gaps: bool = False  # some numbers of the target fields may be missing
     column: ReadColumn | None = None  # reads a column of the first part, if that is a table's
     cells: Rows | None = None  # of a table: the inputs of the first part, in which copies of rows are sought
