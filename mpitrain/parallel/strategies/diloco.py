@@ -158,10 +158,7 @@ class DiLoCo(FromStart):
             difference, velocity, start = self.message[span], self.velocity[span], self.start[span]
             if self._gossip is not None:
                 difference += self._pulls.pop(0)
-            velocity *= self.momentum
-            velocity += difference
-            drop_tiny(velocity)
-            start -= self.outer_lr * (velocity if self._gossip else difference + self.momentum * velocity)
+            outer_step(start, velocity, difference, self.outer_lr, self.momentum, nesterov=self._gossip is None)
             self.masters[span] += start - self.sent[span]
             if self.feedback is not None:
                 difference[...] = 0  # so that no resume takes it again
@@ -183,6 +180,16 @@ class DiLoCo(FromStart):
     def close(self) -> None:
         self._settle()
         super().close()
+
+
+def outer_step(
+    start: Array, velocity: Array, difference: Array, lr: float, momentum: float, nesterov: bool = True
+) -> None:
+    """Move `start` and `velocity` in place by a step of SGD with momentum, whose gradient is the `difference`."""
+    velocity *= momentum
+    velocity += difference
+    drop_tiny(velocity)
+    start -= lr * (difference + momentum * velocity if nesterov else velocity)
 
 
 def outer_graph(graph: GraphLike, size: int, algorithm: object) -> Algorithm:

@@ -181,6 +181,7 @@ class Batches:
 
     counts_whole_fields = False
     reshuffles = True  # else all epochs have the order of the first
+    tickets: Mapping[int, int] = {}  # of a member of a joined run: which batch of the common order a step takes
     deal: tuple[int, ...] = ()  # if replicas have their own samples: the number of replicas, and a checksum
 
     def __init__(
@@ -359,7 +360,11 @@ class Batches:
 
     def count(self, step: int) -> int:
         """Return the number of samples in a step, over all ranks. The last step of an epoch may have fewer."""
-        return min(self.global_batch, int(self.samples.count) - step % self.steps_an_epoch * self.global_batch)
+        return min(self.global_batch, int(self.samples.count) - self._place_of(step)[1] * self.global_batch)
+
+    def _place_of(self, step: int) -> tuple[int, int]:
+        """Return the epoch whose order a step follows, and the number of its batch in that order."""
+        return divmod(self.tickets.get(step, step), self.steps_an_epoch)
 
     def stand_in(self, place: int) -> None:
         """Train on the share of `place` from now on. Stop prefetching, since the next place is unknown."""
@@ -402,7 +407,7 @@ class Batches:
 
     def _samples_at(self, step: int, places: range) -> np.ndarray:
         """Return the indices of the samples at the positions `places` of a step's global batch."""
-        epoch, position = divmod(step, self.steps_an_epoch)
+        epoch, position = self._place_of(step)
         first = position * self.global_batch + places.start
         return np.array(self._order(epoch if self.reshuffles else 0)[first : first + len(places)])
 
@@ -481,7 +486,7 @@ class Batches:
         return own, batch
 
     def _read_samples(self, own: np.ndarray, step: int) -> Batch:
-        samples, epoch = self._source, step // self.steps_an_epoch
+        samples, epoch = self._source, self._place_of(step)[0]
         drawn = hasattr(type(samples), "batch_of_epoch")  # such as masked words, which are new in each epoch
         batch = self.checked(samples.batch_of_epoch(own, self.seed, epoch) if drawn else samples.batch(own))
         if count_samples(batch) != len(own):

@@ -14,16 +14,20 @@ from mpitrain.errors import UsageError
 from mpitrain.optim import SCHEDULES
 from mpitrain.optim.loss_scale import LEAST_SCALE
 from mpitrain.parallel.mesh import OWN_PARAMETERS
+from mpitrain.parallel.strategies.data_parallel import DataParallel
+from mpitrain.parallel.strategies.maker import Maker
 from mpitrain.parallel.traffic import Traffic
 from mpitrain.training.checks.diagnosis import largest_magnitude, squared_norm
 from mpitrain.training.checks.same_model import check_one_model
 from mpitrain.training.description.run import Description
+from mpitrain.training.description.words import OF_THE_EXCHANGE
 from mpitrain.training.trainer.assembly import assemble, task_for
 from mpitrain.training.trainer.cleanup import Resources
 from mpitrain.training.trainer.descent import Descent, LineSearch
 from mpitrain.training.trainer.ingredients import Ingredients
 from mpitrain.training.trainer.passes import Passes
 from mpitrain.training.trainer.unused import UnusedParameters
+from mpitrain.training.weights.initial import Initial
 from mpitrain.training.weights.layer_state import LayerAttributes
 from mpitrain.training.weights.learner_state import LearnerState
 from mpitrain.training.weights.start import Start
@@ -42,6 +46,7 @@ class BoundLearner(LearnerState):
     """
 
     passes: Passes
+    schedule_at: int | None = None  # in a joined run: the step of the schedule, which follows the samples of all
 
     def __init__(self, world: World, run: Description, given: Ingredients):
         self.world, self.resources = world, Resources()
@@ -90,6 +95,14 @@ class BoundLearner(LearnerState):
         run = replace(self._run, options=replace(self._asked, chosen=chosen))
         self._set_up(run, self.given._replace(samples=self.samples, initial=start, frozen=self.frozen))
 
+    def train_synchronously(self, initial: Initial) -> None:
+        """Make the parts anew with the strategy `sync`, and with these `initial` weights."""
+        self.close()
+        run = replace(self._run, options=replace(self._run.options, strategy="sync"))
+        making = Maker(DataParallel).with_fitting(**{name: getattr(run.options, name) for name in OF_THE_EXCHANGE})
+        given = self.given._replace(samples=self.samples, mesh=self.mesh, strategy=making, frozen=self.frozen)
+        self._set_up(run, given._replace(initial=initial, reinitialise=()))
+
     def take(self, samples: Any, shown: tuple[float, ...]) -> None:
         """Train on these `samples` from now on."""
         task = self.given.task
@@ -111,6 +124,7 @@ class BoundLearner(LearnerState):
     def lr(self, step: int) -> float:
         """Return the learning rate of a `step`, from 0. A program's function may count its calls: ask once a step."""
         lr, steps, options = self.rate, self.batches.steps, self.options
+        step = step if self.schedule_at is None else self.schedule_at
         if callable(lr):
             return lr(step, steps)
         warmup = min(options.warmup_steps or 0, steps // 2)
@@ -119,6 +133,7 @@ class BoundLearner(LearnerState):
 
     def check_schedule(self, step: int) -> None:
         """Raise `UsageError` for a `step`, from 0, after the end of a schedule that has fallen to its last rate."""
+        step = step if self.schedule_at is None else self.schedule_at
         if self.options.schedule not in (None, "constant", "step") and step >= self.batches.steps:
             length = named("schedule_steps") if self.options.schedule_steps else worded("--epochs", "epochs")
             raise UsageError(
