@@ -526,6 +526,14 @@ class Options(DataOptions, Subject):
         Range("dirichlet(0.1) or classes(2) with any number above 0, by(COLUMN), or none", _is_deal),
         keyword=True,
     )
+    replica_weights: str | None = option(
+        DATA,
+        None,
+        "How much replicas count that have samples of their own: by their samples, as if the data were pooled, or all "
+        "equally. Default: samples.",
+        choices=("samples", "equal"),
+        keyword=True,
+    )
     device: str = option(
         COMPUTATION,
         "cpu",

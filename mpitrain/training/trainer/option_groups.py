@@ -78,6 +78,7 @@ class Parallelism:
         balance: Let the data parallel replicas take shares of each global batch by their measured speed.
         non_iid: Give each replica training samples of its own, as --non-iid: "dirichlet(0.1)", "classes(2)", or
             "by(site)" with a column of the table that `mpitrain.data.load` has read.
+        replica_weights: How much such replicas count: by their "samples", the default, or all "equal".
     """
 
     algorithm: AlgorithmLike = "auto"
@@ -99,6 +100,7 @@ class Parallelism:
     reproducible_parts: int = PARTS
     balance: bool = False
     non_iid: str | None = None
+    replica_weights: str | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
