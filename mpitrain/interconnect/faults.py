@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from math import inf
 from numbers import Real
 from random import Random
 from typing import Literal, TypeGuard
@@ -56,7 +57,8 @@ class Fault:
     cut      nothing goes between a pair of ranks, either way, or over a link; what was on its way waits
     lose     a share of the messages of gossips never arrives; the seed picks them
 
-    A gossip goes on after "crash", "cut" and "lose" if the `Network` has a `gossip_wait`.
+    A gossip goes on after "crash", "cut" and "lose" if the `Network` has a `gossip_wait`. A rank returns from a
+    crash with `lasting` only in a training by gossip. In any other program, such a crash ends the run with an error.
 
     Args:
         kind: "crash", "freeze", "slow", "cut" or "lose".
@@ -99,10 +101,16 @@ class Fault:
         """Return True if the fault strikes a link of the interconnect."""
         return isinstance(self.where, tuple) and isinstance(self.where[0], str)
 
+    @property
+    def span(self) -> tuple[Number, Number]:
+        """Return when the fault begins and when it ends, which is `inf` for never. It must be `settled`."""
+        assert not isinstance(self.at, tuple)
+        return self.at, inf if self.lasting is None else self.at + self.lasting
+
     def holds_at(self, now: Number) -> bool:
         """Return True if the fault is in effect at the time `now`. It must be `settled`."""
-        assert not isinstance(self.at, tuple)
-        return self.at <= now and (self.lasting is None or now < self.at + self.lasting)
+        begins, ends = self.span
+        return begins <= now < ends
 
     def __str__(self) -> str:
         """Such as `cut 0 - 1 from 0.001 s on`, once it is `settled`."""

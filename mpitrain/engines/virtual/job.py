@@ -16,6 +16,7 @@ from mpitrain.engines.virtual.fabric import Fabric
 from mpitrain.engines.virtual.kernel import Kernel, RankCrashed
 from mpitrain.engines.virtual.rank import Rank
 from mpitrain.engines.virtual.silence import Silence
+from mpitrain.errors import Deadlock, UsageError
 from mpitrain.interconnect import Fault, Network
 from mpitrain.interconnect.topology import Link, Wire
 from mpitrain.tuning import JobShape, Tuning
@@ -102,6 +103,11 @@ class Job:
             if rank.retired is not None:
                 self.kernel.at(self.kernel.now, self._crash, rank)
 
+    def recover(self, rank: Rank) -> None:
+        """Let a retired rank be heard again if its crashes are over. A step that it will undo must end first."""
+        if rank.retired is not None and not rank.in_void_step and self.silence.back_at(rank.number) <= self.kernel.now:
+            rank.retired, rank.has_returned = None, True
+
     def close(self) -> None:
         """End what is left of the ranks' tasks."""
         for rank in self.ranks:
@@ -109,15 +115,15 @@ class Job:
                 task.end(GreenletExit)
 
     def _plan(self, fault: Fault) -> None:
-        at = fault.at
-        assert not isinstance(at, tuple)
-        until = inf if fault.lasting is None else at + fault.lasting
+        at, until = fault.span
         factor = fault.factor if fault.kind == "slow" else inf
         where = fault.where
         if fault.kind == "crash":
             assert isinstance(where, int)
             order = int(self.silence.wait is not None)  # so that a training can `shield` the job at time 0
             self.kernel.at(at, self._crash, self.ranks[where], order=order)
+            self.kernel.at(until, self.recover, self.ranks[where])
+            self.ranks[where].may_return |= until < inf
         elif isinstance(where, int):
             self.ranks[where].pace.changes.append((at, until, factor))
             self.kernel.at(at, lambda: None)  # so that a deadlock comes later, and its report knows who stands still
@@ -143,7 +149,19 @@ class Job:
         if self.silence.shielded:
             rank.retired = self.kernel.now if rank.retired is None else rank.retired
             return
+        if self.silence.back_at(rank.number) < inf:
+            self._refuse_return(rank)
+            return
         rank.crashed = self.kernel.now if rank.retired is None else rank.retired
         self.fabric.crash(rank.number)
         for task in rank.tasks:
             task.end(RankCrashed)
+
+    def _refuse_return(self, rank: Rank) -> None:
+        """End the run, unless all programs have ended: a crash with `lasting` has struck one that cannot go on."""
+        if all(one.tasks[0].ended for one in self.ranks):
+            return
+        crash = f"rank {rank.number} has crashed at {float(self.kernel.now):g} s, and cannot return after `lasting`"
+        remedy = "only a training by gossip takes a rank back; omit `lasting`, or use `freeze` for a pause"
+        stops = self.silence.stops
+        self.kernel.stop(Deadlock(f"{crash}: {stops}") if stops else UsageError(f"{crash}: {remedy}", agreed=True))

@@ -87,6 +87,10 @@ class RunningSums:
         elif peer in self._missed:
             self._due += self._missed.pop(peer)
 
+    def put_off(self, change: np.ndarray) -> None:
+        """Keep a `change` for a later `take`."""
+        self._due += change
+
     def take(self, means: bool) -> np.ndarray:
         """Return what to add for lost messages now. Means take a part each time: old differences would overshoot."""
         part = self._due * ((1 - self.lost_share) ** 2 / 2 if means else 1)
@@ -130,7 +134,9 @@ class LossyRound(Messages):
                 sums.note(peer, part, bool(missed))
             if not missed:
                 change += part
-        if sums is not None and rank.retired is None:
+        if sums is not None and rank.in_void_step:
+            sums.put_off(change)  # of messages that had left before the crash: their senders have given them away
+        elif sums is not None and (rank.retired is None or rank.may_return):
             change += sums.take(self._means)
             sums.moved += change
         self._array[...] = own + change

@@ -90,6 +90,8 @@ class Rank:
         self.waiting: Number = 0  # seconds
         self.crashed: Number | None = None  # when
         self.retired: Number | None = None  # when it crashed for gossips alone: see silence.py
+        self.may_return = self.has_returned = False  # from a crash with `lasting`
+        self.in_void_step = False  # it began its step of a training while it was retired, and will undo that step
         self.tasks: list[Task] = []
         self.works = RankWorks(self)
         self.listening: list[Task] = []  # go on at the end of any of its requests

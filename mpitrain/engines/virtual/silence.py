@@ -7,12 +7,13 @@ decides which messages are lost.
 A training also evaluates and saves, by collectives that would stop at the first fault. These measure the run, and are
 no part of the method. So while a gossip trains, the job is `shielded`: faults strike only the gossip's messages. A rank
 that crashes then is only `retired`: it takes no time, and nobody hears its gossip, but its program goes on.
+Only such a rank can return from a crash with `lasting`.
 """
 
 from collections import Counter
-from math import inf, prod
+from math import prod
 from random import Random
-from typing import Any, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
 from mpitrain.engines.virtual.kernel import Kernel
 from mpitrain.engines.virtual.rank import Rank
@@ -39,6 +40,7 @@ class Silence:
         stops: Why the running training outlives no fault. Then any message may be lost, and that ends the job.
         counts: The messages of gossips, by what became of them.
         agreed_steps: The step in which the ranks of a training act on so many `known_changes`.
+        one_way: The sources and targets between which nothing is sent until crashed ranks return: see survivors.py.
     """
 
     def __init__(self, kernel: Kernel, network: Network, ranks: list[Rank], faults: list[Fault], seed: int):
@@ -50,6 +52,7 @@ class Silence:
         self.counts = Counter[Literal["arrived", "lost", "silenced"]]()
         self.agreed_steps: dict[int, int] = {}
         self.cuts: list[tuple[Fault, list[Link]]] = []
+        self.one_way: set[tuple[int, int]] = set()
         self._draws: dict[int, Random] = {}  # by sender
 
     def lost_share(self, ever: bool = False) -> float:
@@ -64,11 +67,16 @@ class Silence:
         return self._draws[source].random() < self.lost_share()
 
     def known_changes(self) -> int:
-        """Return how often a rank has crashed, or a link has been cut or restored, at least `wait` seconds ago."""
+        """Return how often a crash or a cut has begun or ended, at least `wait` seconds ago."""
         assert self.wait is not None
-        times: list[Any] = [fault.at for fault in self.faults if fault.kind == "crash"]
-        times += [fault.at + later for fault, _ in self.cuts for later in (0, fault.lasting or inf)]  # type: ignore[operator]
+        times = [time for fault in self.faults if fault.kind != "lose" for time in fault.span]
         return sum(time + self.wait <= self._kernel.now for time in times)
+
+    def back_at(self, rank: int) -> Number:
+        """Return when the present crashes of a rank end: `inf` for never, and the present time if it has none."""
+        now = self._kernel.now
+        crashes = [one for one in self.faults if one.kind == "crash" and one.where == rank and one.holds_at(now)]
+        return max((fault.span[1] for fault in crashes), default=now)
 
     def cut_by(self, links: tuple[Link, ...]) -> list[Fault]:
         """Return the faults that cut one of these `links` now."""
@@ -77,9 +85,12 @@ class Silence:
     def missed(self, source: int, target: int, links: tuple[Link, ...], lost: bool = False) -> Missed | None:
         """Return why a gossip's message does not count, if it ends now and may be `lost`. None if it arrives."""
         assert self.wait is not None
+        now = self._kernel.now
         ends = self._ranks[source], self._ranks[target]
         since = [when for rank in ends for when in (rank.crashed, rank.retired) if when is not None]
         since += [fault.at for fault in self.cut_by(links)]  # type: ignore[misc]
         if since:
-            return Missed(False, max(self._kernel.now, min(since) + self.wait))
-        return Missed(True, self._kernel.now + self.wait) if lost else None
+            return Missed(False, max(now, min(since) + self.wait))
+        if (source, target) in self.one_way and any(one.kind == "crash" and one.holds_at(now) for one in self.faults):
+            return Missed(False, now)
+        return Missed(True, now + self.wait) if lost else None

@@ -94,7 +94,7 @@ class Comparison:
         faults = [one for name in self._finished for one in self._faults(name)]
         lost, arrived = (sum(one[f"{fate}_messages"] for one in faults) for fate in ("lost", "arrived"))
         parts = [f"{100 * lost / (lost + arrived):.2g} % of the messages lost"] if lost else []
-        if crashed := max((len(one["crashed_ranks"]) for one in faults), default=0):
+        if crashed := max((len(_ever_crashed(one)) for one in faults), default=0):
             parts.append(f"{counted(crashed, 'rank')} crashed")
         elif any(one["silenced_messages"] for one in faults):
             parts.append("a cut link")
@@ -163,7 +163,7 @@ class Comparison:
                 found[name]["apart"] = f"{100 * np.nan_to_num(self._values(name, 'apart')).mean():.3g}%"
             if drifts := [one["drift"] for one in self._faults(name) if one["drift"] is not None]:
                 found[name]["drift"] = f"{100 * np.mean(drifts):.3g}%"
-            if crashed := {rank for one in self._faults(name) for rank in one["crashed_ranks"]}:
+            if crashed := {rank for one in self._faults(name) for rank in _ever_crashed(one)}:
                 found[name]["crashed\nranks"] = numbered(sorted(crashed)).partition(" ")[2]
         return found
 
@@ -274,3 +274,8 @@ def _percent(value: float) -> str:
 
 def _seconds(value: float) -> str:
     return f"{value:#.3g}" if value < 99.95 else f"{value:.0f}"
+
+
+def _ever_crashed(faults: Mapping[str, Any]) -> list[int]:
+    """Return the ranks that have crashed according to a summary's `faults`, also those that have returned."""
+    return [*faults["crashed_ranks"], *faults.get("returned_ranks", ())]

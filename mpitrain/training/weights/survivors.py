@@ -3,14 +3,18 @@
 A strategy lists the kinds of faults that it survives in `outlives`. A crashed rank stops learning, and its messages are
 dropped. But its program continues, since evaluations and checkpoints need all ranks: see engines/virtual/silence.py.
 For these it holds the mean of the living ranks' models, so the mean over all ranks equals the mean over the living.
+
+After a crash with `lasting` a rank returns with all that it had: model, optimiser, statistics, and its share of
+push-sum. For that, each step that begins during the crash is void: the rank is not heard in it, and undoes it.
 """
 
 from collections.abc import Collection
+from math import inf
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mpitrain.base.array import namespace, to_host
+from mpitrain.base.array import Array, namespace, to_host
 from mpitrain.base.messages.rank_names import numbered
 from mpitrain.collectives.graph_weights import both_ways, tree_from
 from mpitrain.engines.agreement import rows
@@ -27,9 +31,10 @@ if TYPE_CHECKING:
 
 FAULTS = {"lose": "lost messages", "crash": "a crashed rank", "cut": "a cut link"}
 ALL_CRASHED = "all ranks have crashed: no model is left"
+CRASHED, RETURNED = 1, 2
 
 NOTICE = 8
-"""The number of steps from the detection of a crash or a cut link to the step in which all ranks act on it."""
+"""The number of steps from the detection that a crash or a cut has begun or ended, until all ranks act on it."""
 
 
 def shield(world: World, stops: str = "") -> "Job | None":
@@ -80,11 +85,21 @@ def _why_it_stops(job: "Job", mesh: Mesh, strategy: Strategy, has_own_step: bool
     return ""
 
 
+def _without_way_back(edges: set[tuple[int, int]]) -> set[tuple[int, int]]:
+    """Return the edges of a directed graph from whose target no path leads to their source."""
+    found = set[tuple[int, int]]()
+    while edges:
+        part = set.intersection(*(set(tree_from(min(edges)[0], neighbours)) for neighbours in both_ways(edges)))
+        found |= {(source, target) for source, target in edges if (source in part) != (target in part)}
+        edges = {edge for edge in edges if part.isdisjoint(edge)}
+    return found
+
+
 class Survivors:
     """The record of the living ranks of a `job`, which keeps crashed ranks out of a learner's results.
 
     Attributes:
-        is_alive: Whether this rank has ended its last step without a crash.
+        is_alive: Whether this rank counts in the results: a crash has not undone its last step.
         living: The number of living ranks at the last `stand_in`.
     """
 
@@ -92,11 +107,39 @@ class Survivors:
         assert isinstance(strategy, OwnModels)
         self._world, self._strategy, self._buffers = world, strategy, buffers
         self._job, self._members = job, world.members  # type: ignore[attr-defined]
+        self._rank = job.ranks[self._members[world.rank]]
         self.is_alive, self.living = True, world.size
+        self._at_crash: tuple[dict[str, Array], Array] | None = None  # the state and the buffers with which it returns
         self._last_model: np.ndarray | None = None  # of a crashed rank
         self._has_stood_in = True  # since the last step
         self._checked: list[bool] = []  # which faults had begun when the graph was last checked
         self._changes = 0  # of the graph, on which this rank has acted
+
+    def before_step(self) -> None:
+        """Give a rank that may return the state that it had at its crash. Make the step void if that crash goes on."""
+        job, rank = self._job, self._rank
+        self._restore()
+        self._at_crash = None
+        if rank.retired is None or not rank.may_return:
+            return
+        # Without a living rank to set their pace, the steps would run out in no time.
+        if job.kernel.now < (first_back := min(map(job.silence.back_at, self._members))) < inf:
+            job.kernel.sleep(first_back)
+            job.recover(rank)
+        if rank.retired is not None:
+            rank.in_void_step = True
+            self._set_aside()
+
+    def _set_aside(self) -> None:
+        """Copy this rank's state for its return."""
+        state = self._strategy.own_state() | OwnModels.own_state(self._strategy)  # sgp's is scaled, for checkpoints
+        self._at_crash = {name: array.copy() for name, array in state.items()}, self._buffers.copy()
+
+    def _restore(self) -> None:
+        """Go back to the state that was set aside, if there is one."""
+        if self._at_crash is not None:
+            state, self._buffers[...] = self._at_crash
+            self._strategy.load_state(state)
 
     def after_step(self, done: int) -> None:
         """Handle the faults that are known after `done` steps. Undo the step if this rank has crashed.
@@ -113,11 +156,17 @@ class Survivors:
         if self._world.rank == 0 and holding != self._checked:
             self._checked = holding
             self._check_graph()
+        self._restore()
         changes = silence.known_changes()
         if changes > self._changes and done >= silence.agreed_steps.setdefault(changes, done + NOTICE):
             self._changes = changes
             self._strategy._forget_neighbours()
-        if self._job.ranks[self._members[self._world.rank]].retired is None:
+            if self._rank.in_void_step:
+                self._set_aside()
+        if self._rank.may_return:
+            self.is_alive, self._rank.in_void_step = not self._rank.in_void_step, False
+            self._job.recover(self._rank)
+        if self._rank.may_return or self._rank.retired is None:
             return
         if self._last_model is None:
             self.is_alive, self._last_model = False, self._strategy.masters.copy()
@@ -129,13 +178,19 @@ class Survivors:
         if self._has_stood_in:
             return
         self._has_stood_in = True
-        self.living = int(self._world.allreduce(np.array([int(self.is_alive)]))[0])
+        self._count_living()
+        if not self.living:  # then those count that will return
+            self.is_alive = self._job.silence.back_at(self._rank.number) < inf
+            self._count_living()
         if not self.living:
             raise Deadlock(ALL_CRASHED)
         self._replace_if_crashed(self._buffers)
         self._strategy._stand_in(self._replace_if_crashed)
         if not self.is_alive:
             self._last_model = self._strategy.masters.copy()
+
+    def _count_living(self) -> None:
+        self.living = int(self._world.allreduce(np.array([int(self.is_alive)]))[0])
 
     def _replace_if_crashed(self, array: np.ndarray) -> np.ndarray:
         """Return the mean of the living ranks' arrays, and write it into `array` on crashed ranks. Collective."""
@@ -147,11 +202,12 @@ class Survivors:
         return mean
 
     def _check_graph(self) -> None:
-        """Raise `Deadlock` if the faults have cut the strategy's graph in parts, so that the models cannot agree."""
+        """Raise `Deadlock` if the faults have cut the strategy's graph for ever, so that the models cannot agree."""
         from mpitrain.engines.virtual.lossy_gossip import weights_of_rounds
 
         job, members, graph = self._job, self._members, getattr(self._strategy, "graph", None)
-        living = {rank for rank, member in enumerate(members) if job.ranks[member].retired is None}
+        back = [job.silence.back_at(member) for member in members]
+        living = {rank for rank, member in enumerate(members) if job.ranks[member].retired is None or back[rank] < inf}
         if not living:
             raise Deadlock(ALL_CRASHED)
         if graph is None:
@@ -171,12 +227,21 @@ class Survivors:
                     f"at {float(job.kernel.now):g} s the faults have cut {numbered(apart)} off from rank {min(living)} "
                     f"in the graph {graph.name}, so their models cannot agree; use a graph with more edges"
                 )
+        if pushes:  # a rank that gives and gets nothing back would lose all its weight
+            away = {rank for rank in living if job.kernel.now < back[rank] < inf}
+            left = {edge for edge in edges if away.isdisjoint(edge)}
+            job.silence.one_way -= {pair for pair in job.silence.one_way if pair[0] in members}
+            job.silence.one_way |= {(members[source], members[target]) for source, target in _without_way_back(left)}
 
     def summary(self) -> dict[str, Any]:
         """Return the effects of the faults, in the format of summary.json. Collective."""
         self.stand_in()
         world, strategy, silence = self._world, self._strategy, self._job.silence
-        crashed = np.flatnonzero(rows(world, np.array([int(not self.is_alive)]))).tolist()
+        is_away = not self.is_alive or self._at_crash is not None
+        fates = rows(world, np.array([CRASHED if is_away else RETURNED if self._rank.has_returned else 0]))
+        ranks = {"crashed_ranks": np.flatnonzero(fates == CRASHED).tolist()}
+        if RETURNED in fates:
+            ranks["returned_ranks"] = np.flatnonzero(fates == RETURNED).tolist()
         drift = None
         if (sums := getattr(strategy, "running_sums", None)) is not None:
             moved = sums.moved[len(sums.moved) - len(strategy.masters) :].copy()
@@ -188,4 +253,4 @@ class Survivors:
                 / (np.linalg.norm(to_host(world.allreduce(strategy.masters.copy()))) or 1)
             )
         counts = {f"{fate}_messages": silence.counts[fate] for fate in ("arrived", "lost", "silenced")}
-        return {"crashed_ranks": crashed, **counts, "drift": drift}
+        return {**ranks, **counts, "drift": drift}

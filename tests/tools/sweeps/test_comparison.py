@@ -59,7 +59,7 @@ def test_a_mean_of_only_some_seeds_says_so():
 def test_the_title_and_the_table_say_what_faults_have_done():
     one = run([0.5], own=[0.4])
     counts = {"arrived_messages": 80, "lost_messages": 20, "silenced_messages": 7}
-    one.summary["faults"] = {"crashed_ranks": [0, 2], "drift": 0.015, **counts}
+    one.summary["faults"] = {"crashed_ranks": [2], "returned_ranks": [0], "drift": 0.015, **counts}
     found = Comparison({"gossip": [one]})
     assert found.title.endswith("global batch 8; 20 % of the messages lost, 2 ranks crashed")
     assert found.results()["gossip"].items() >= {"drift": "1.5%", "crashed\nranks": "0, 2"}.items()
