@@ -107,7 +107,7 @@ def option_files(arguments: Sequence[str]) -> list[Path]:
 def run_named(arguments: Sequence[str]) -> str:
     """Return the folder that a training with these `arguments` writes, if they name one; else the working directory."""
     typed = _typed(arguments)
-    return os.path.abspath(typed.get("--folder") or typed.get("--resume") or "")
+    return os.path.abspath(typed.get("--folder") or typed.get("--resume") or typed.get("--join") or "")
 
 
 def _seconds(option: str, arguments: Sequence[str]) -> float | None:

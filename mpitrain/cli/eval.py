@@ -11,7 +11,7 @@ from mpitrain.base.messages.spelling import as_flags
 from mpitrain.cli.options import with_other_data
 from mpitrain.data.catalogue import notes_of
 from mpitrain.errors import UsageError
-from mpitrain.training.command.config_file import configuration, options_of
+from mpitrain.training.command.config_file import configuration, model_configuration, options_of
 from mpitrain.training.command.flags import DeviceName, FileFlags, MeshSides, PrecisionName, Whole
 from mpitrain.training.description.options import DataOptions
 from mpitrain.training.store.run_folder import RunFolder
@@ -74,7 +74,7 @@ def eval(
     folder = RunFolder(run)
     stored = options_of(run)
     was_sharded = stored.get("shard") == "parameters" or "--shard parameters" in stored.get("chosen", "")
-    trained_on = sides_of_run(configuration(stored, folder.config))
+    trained_on = sides_of_run(model_configuration(run))
     own = configuration(
         {key: value for key, value in stored.items() if key in KEPT} | {"device": device, "precision": precision},
         folder.config,

@@ -8,13 +8,14 @@ from pathlib import Path
 from cyclopts import App, Argument, ArgumentCollection, Token
 from cyclopts.config import Dict
 
-from mpitrain.base.messages.spelling import as_flag, flag
+from mpitrain.base.messages.spelling import as_flag, as_flags, flag
 from mpitrain.data import NAMES
 from mpitrain.errors import UsageError
 from mpitrain.training.command.config_file import check_format, options_of, read_options
 from mpitrain.training.description.fields import OnResume
 from mpitrain.training.description.misplaced import EXCHANGING, VALUES, put_in_place
 from mpitrain.training.description.options import AUTO, OPTIONS
+from mpitrain.training.store.rounds import refuse_joined
 from mpitrain.training.store.run_folder import RunFolder
 
 ASKED_ANEW = tuple(flag(name)[2:] for name, one in OPTIONS.items() if one.resume is OnResume.ASKED_ANEW)
@@ -71,6 +72,8 @@ def run_with_options(resume: Path | None, folder: Path | None) -> Path | None:
     """
     if (written := folder or resume) is not None:
         RunFolder(written).check_is_run()
+    for run in filter(None, (resume, folder)):  # before its options are read, which other users may have written
+        as_flags()(refuse_joined)(RunFolder(run))
     has_begun = folder is not None and RunFolder(folder).config.exists() and RunFolder(folder).saved
     return folder if resume is None or has_begun else resume
 

@@ -47,6 +47,7 @@ class Asked(NamedTuple):
     config: Config
     resume: Path | None
     folder: Path | None
+    join: Path | None = None
 
 
 def parsed_ahead(command: str, arguments: Sequence[str]) -> BoundArguments:
@@ -59,7 +60,19 @@ def train_options(arguments: Sequence[str]) -> Asked:
     """Before anything starts or waits in a queue: `UsageError` or `CycloptsError` for the first that is wrong."""
     given = parsed_ahead("train", arguments).arguments
     resume, folder = given.get("resume"), given.get("folder")
-    return Asked(checked_options(given.get("options", Config()), run_with_options(resume, folder))[0], resume, folder)
+    config = checked_options(given.get("options", Config()), run_with_options(resume, folder))[0]
+    if given.get("join") is not None:
+        check_join(config, resume, folder)
+    return Asked(config, resume, folder, given.get("join"))
+
+
+def check_join(config: Config, resume: Path | None, folder: Path | None) -> None:
+    """Raise `UsageError` unless a training with these options can join a run."""
+    from mpitrain.training.command.joining import check_joining
+
+    if resume is not None or folder is not None:
+        raise UsageError(f"{'--resume' if resume else '--folder'}: expected none with --join, which names the run")
+    check_joining(config)
 
 
 def check_ranks_of_job(
@@ -73,7 +86,7 @@ def check_ranks_of_job(
 
     @cache
     def fault_on(ranks: Ranks) -> UsageError | None:
-        for config, resume, folder in trainings:
+        for config, resume, folder, _ in trainings:
             in_one_process = config.virtual is not None and ranks.size == 1
             try:
                 run = run_with_options(resume, folder)
@@ -131,10 +144,10 @@ def check_data(asked: Asked) -> None:
     Of large ones it only checks that they are there: all ranks prepare them together. A published model and a tokenizer
     are downloaded now, since compute nodes may have no network.
     """
-    config, run = asked.config, run_with_options(asked.resume, asked.folder)
+    config, run = asked.config, asked.join or run_with_options(asked.resume, asked.folder)
     source = locate(config.recipe.data, config.data_dir)
     continues = run is not None and bool(RunFolder(run).saved_steps)  # then its schema says how they are read
-    if continues and config.is_published:
+    if continues and config.is_published and asked.join is None:
         return
     has_tokenizer = False
     if config.is_published:
@@ -146,7 +159,8 @@ def check_data(asked: Asked) -> None:
         from mpitrain.data.text.tokenizer import definition_of
 
         definition_of(config.tokenizer)
-    if source is None or not (source.exists() or is_pattern(source)) or (not continues and _is_small(source)):
+    is_checked = source is not None and not (continues or asked.join) and _is_small(source)  # a run has its schema
+    if source is None or not (source.exists() or is_pattern(source)) or is_checked:
         samples = config.load(runs=None if run is None else run.absolute().parent)
         config = config.suited(samples)
         check_suited(config, samples)

@@ -98,6 +98,8 @@ def run(
         from mpitrain.cli.sweep import sweep_options
 
         sweep, asked = sweep_options(arguments[1:])
+    if survive and asked is not None and asked.join is not None:
+        raise UsageError("--survive: expected none with --join; a job that has failed can join again")
     record, programs = JobRecord.current(), programs_of(arguments, asked)
     if record.run is None:
         record.recall(run_named(arguments), () if asked is None else option_files(arguments), not dry_run)
@@ -144,7 +146,7 @@ def run(
     if site is None or files is None:
         code, line = job.run_once()
         resumable = asked is not None and bool(line) and code in (HOST_LOST, 128 + signal.SIGKILL)
-        again = "--resume with the run's folder" if sweep is None else "the same command"
+        again = "--resume with the run's folder" if sweep is None and not (asked and asked.join) else "the same command"
         remedy = f"{again} continues from its last checkpoint" * resumable
     else:
         from mpitrain.launch.survive.restarts import Restarts

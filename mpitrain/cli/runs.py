@@ -21,6 +21,7 @@ from mpitrain.training.loop.results import beside_guessing, check_details
 from mpitrain.training.store.damage import MISSING
 from mpitrain.training.store.experiment import Experiment
 from mpitrain.training.store.folder_lock import LOCK, is_locked, is_restarting
+from mpitrain.training.store.rounds import is_joined
 from mpitrain.training.store.run_folder import SWEEP, RunFolder
 from mpitrain.training.store.summary_file import read_summary
 
@@ -191,7 +192,7 @@ def _left(run: RunFolder, stored: Experiment, lines: Sequence[dict[str, Any]]) -
     if (steps := stored.steps - done) <= 0:
         return ""
     times = [line["seconds"] for line in lines if line.get("kind") == "step"]
-    if not times:
+    if not times or is_joined(run):  # whose pace depends on who comes
         return counted(steps, "step")
     pace = statistics.median(times)
     if 0 <= stored.first_step < done:
@@ -213,6 +214,8 @@ def last_metrics(run: RunFolder) -> list[dict[str, Any]]:
 
 def unfinished(run: RunFolder) -> str:
     """Say whether a run is running, restarting or stopped, and where it was saved."""
+    if is_joined(run):
+        return f"open to --join, after {counted(run.saved_steps[0], 'round')}"
     if is_locked(run.path):
         return "restarting" if is_restarting(run.path) else "running"
     if run.saved_steps:

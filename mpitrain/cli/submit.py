@@ -75,6 +75,7 @@ def submit(
     time: Annotated[str | None, Parameter(alias="-t")] = None,
     gpus_per_node: int | None = None,
     array: Annotated[str | None, Parameter(allow_repeating=False)] = None,
+    jobs: int | None = None,
     partition: Annotated[str | None, Parameter(alias="-p")] = None,
     account: Annotated[str | None, Parameter(alias="-A")] = None,
     job_name: Annotated[str | None, Parameter(alias="-J")] = None,
@@ -114,6 +115,8 @@ def submit(
         GPUs on each node; the training then uses them.
     array
         Many runs that differ in one option: seed=0-9, lr=0.1,0.03,0.01, or seed=0-99%10 for ten at a time.
+    jobs
+        With --join: so many jobs train one model together. Each takes part as soon as it starts.
     partition
         Partition. Default: that of ~/.config/mpitrain.toml, or the site's.
     account
@@ -161,6 +164,13 @@ def submit(
         if any(argument.partition("=")[0] == "--name" for argument in arguments):
             typed.setdefault("job-name", name)
     job = _job(name, typed, arguments, folder, ranks_per_node or gpus_per_node, swept)
+    joins = training is not None and training.runs[0].join is not None
+    if joins and survive:
+        raise UsageError("--survive: expected none with --join; a job that has failed can join again")
+    if jobs is not None:
+        if jobs < 1 or swept is not None or not (joins or command[:1] == ("exec",)):
+            raise UsageError(f"--jobs {jobs}: expected 1 or more, with --join or a program, and without --array")
+        job = job.several(jobs)
     if training is not None:
         check_ranks_of_job(training.runs, str(job.options["nodes"]), job.ranks_per_node, training.ranks_per_trial)
     job = job.surviving(spare_nodes, wait_for_hosts) if survive else job
@@ -236,7 +246,9 @@ def _training(arguments: Sequence[str], swept: Swept | None, on_gpus: bool, pref
     options, config = runs[0], runs[0].config
     folder = Folder("--folder", shlex.quote(f"{config.run_dir}/{config.name}-") + (JOB if swept is None else TASK))
     name, path = ("--folder", options.folder) if options.folder else ("--resume", options.resume)
-    if swept is not None and name == f"--{swept.option}":
+    if options.join is not None:  # with --array, each member has another value, such as its own data
+        folder, given = Folder("--join", shlex.quote(str(options.join))), _without(given, "--join")
+    elif swept is not None and name == f"--{swept.option}":
         if given != _without(given, name) or len({one.folder or one.resume for one in runs}) < len(runs):
             raise UsageError(f"--array {swept.option}=...: expected another folder for each run, and no {name} with it")
         folder = Folder(name, VALUE)

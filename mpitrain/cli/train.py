@@ -17,7 +17,7 @@ from mpitrain.base.files import first_bytes
 from mpitrain.base.files.output_checks import check_nothing_lost, check_outputs
 from mpitrain.cli.inputs import training_files
 from mpitrain.cli.option_files import run_with_options
-from mpitrain.cli.options import checked_options
+from mpitrain.cli.options import check_join, checked_options
 from mpitrain.engines.agreement import agreed
 from mpitrain.engines.cores import limit_blas_threads
 from mpitrain.errors import UsageError
@@ -45,6 +45,7 @@ def train(
     config: Annotated[Path | None, Parameter(negative="", group=FILES)] = None,
     resume: Annotated[Path | None, Parameter(negative="", group=FILES)] = None,
     folder: Annotated[Path | None, Parameter(negative="", group=FILES)] = None,
+    join: Annotated[Path | None, Parameter(negative="", group=FILES)] = None,
     preflight: Annotated[bool, Parameter(negative="", group=FILES)] = False,
     options: Annotated[Config, Parameter(name="*")] = DEFAULTS,
 ) -> int:
@@ -62,6 +63,9 @@ def train(
         checkpoints, such as RUN/checkpoints/24.
     folder
         Folder of this run, instead of a new one in --run-dir. The run starts there, or continues if it has begun.
+    join
+        Folder of a run that several jobs train together, with --strategy diloco or local. The first job begins it;
+        others come and go, and may have their own --data.
     preflight
         First check that all ranks run the same software, and that messages pass between the nodes.
     """
@@ -77,6 +81,11 @@ def train(
     training = partial(
         run_training, config=checked, resumed=resume, signals=signals, into=folder, first_ranks=first_ranks
     )
+    if join is not None:
+        from mpitrain.training.command.joining import join_training
+
+        check_join(checked, resume, folder)
+        training = partial(join_training, config=checked, path=join, signals=signals)
     check_trace([checked], config)
     if checked.virtual is not None:
         return for_launcher(_on_virtual_ranks(checked, lambda world: training(world) is not None, signals))

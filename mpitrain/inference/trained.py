@@ -31,7 +31,7 @@ from mpitrain.nn.predict import check_precision, predict
 from mpitrain.nn.state_in_weights import attribute_names, take_attributes
 from mpitrain.parallel.planning.job import Arrangement
 from mpitrain.training.command.config import Config
-from mpitrain.training.command.config_file import configuration, options_of
+from mpitrain.training.command.config_file import model_configuration
 from mpitrain.training.command.pretrained import with_model_of
 from mpitrain.training.description.changes import StoredRun, learners_of
 from mpitrain.training.store.checkpoint import (
@@ -177,7 +177,7 @@ def saved_network(
         is_of_program = not RunFolder(run).config.exists() and (model is not None or RunFolder(run).saved_steps)
         if is_of_program and model is None:
             raise UsageError(f"{run}: a run of a model of your own, expected that model: load(folder, model)")
-        return None if is_of_program else with_model_of(configuration(options_of(run), RunFolder(run).config), run)
+        return None if is_of_program else with_model_of(model_configuration(run), run)
 
     config, checkpoint = agreed(world, options), newest_in(run, world)
     saved = agreed(world, lambda: _with_weights(run, checkpoint, config, model, best, name))
@@ -246,7 +246,7 @@ def weights_of(run: Path, checkpoint: Checkpoint, best: bool) -> tuple[Mapping[s
 
 def saved_run(run: Path) -> tuple[Config, Checkpoint]:
     """Return the options of a run of the command line, and its newest checkpoint."""
-    config, checkpoint = configuration(options_of(run), RunFolder(run).config), newest_in(run)
+    config, checkpoint = model_configuration(run), newest_in(run)
     return with_model_of(config, run), checkpoint
 
 

@@ -74,6 +74,11 @@ class Job:
         of_run += [] if wait_for_hosts is None else ["--wait-for-hosts", wait_for_hosts]
         return replace(self, options=options, binding=self.binding | {"nodes", "no-kill"}, of_run=of_run)
 
+    def several(self, count: int) -> "Job":
+        """Return an array of `count` such jobs."""
+        output = str(self.options["output"]).replace("%x-%j.out", "%x-%A-%a.out")
+        return replace(self, options={**self.options, "output": output, "array": f"0-{count - 1}"})
+
     def command_line(self) -> list[str]:
         """Return the options for sbatch itself: these beat its variables, which beat the lines of the script."""
         chosen = {name: value for name, value in self.options.items() if name in self.binding and value is not False}
@@ -96,13 +101,14 @@ class Job:
             words = ["--ranks-per-node", str(self.ranks_per_node), *words]
         first, last = ENDINGS[self.folder is not None, self.requeue]
         of_program = "" if self.arguments and self.arguments[0] in WITHOUT_CHECKPOINTS else OF_A_PROGRAM
+        of_run = OF_A_MEMBER if self.folder and self.folder.option == "--join" else OF_A_RUN
         again = shlex.join(option for option in self.command_line() if not option.startswith("--array="))
         return SCRIPT.format(
             options="\n".join(_directive(name, value) for name, value in self.options.items() if value is not False),
             setup=f"{self.setup}\n\n" if self.setup else "", before="".join(before),
             run=" $run" * (self.folder is not None), first=first.replace("OPTIONS", again),
             python=shlex.quote(sys.executable), words=" ".join([*self.of_run, *words]),
-            outcome=OF_A_RUN if self.folder else of_program, last=last.replace("OPTIONS", again),
+            outcome=of_run if self.folder else of_program, last=last.replace("OPTIONS", again),
         )  # fmt: skip
 
     def _record(self) -> str:
@@ -193,6 +199,9 @@ elif scontrol show job "$job" | grep -q JobState=RUNNING && echo "$SLURM_JOB_NOD
     [ "$(wc -l < "$run.lost")" -gt 3 ] || code=75  # a host was lost: go on from the last checkpoint, 3 times in a row
 fi
 [ $code = 0 ] || [ $code = 75 ] || [ ! -d "$run/checkpoints" ] || echo "to continue: mpitrain submit --resume $run\""""
+
+OF_A_MEMBER = f"""\
+[ $code != 143 ] || ! {IN_GRACE} || code=75  # preempted"""
 
 OF_A_PROGRAM = """\
 [ $warned = no ] || [ $code = 75 ] || [ $code = 138 ] ||

@@ -1,5 +1,6 @@
 """The report of one run or several, finished or still at work, and of a trace: one page of figures."""
 
+import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from statistics import fmean, median
@@ -58,6 +59,7 @@ def report_page(runs: Sequence[RunData], predict: Network | None = None) -> Page
         _profile(sheet, run)
         _waits(sheet, run)
         _failures(sheet, run)
+        _members(sheet, run)
         for part in (part for part in run.parts if part.ranks > 1 or not run.steps):  # one process waits for nobody
             if len(run.parts) > 1:
                 sheet.text("h2", numbered(range(part.ranks)).capitalize())
@@ -127,7 +129,7 @@ def _summaries(sheet: Sheet, runs: Sequence[RunData]) -> None:
         "samples/s": [last(run, "samples_per_second", "{:,.0f}") for run in runs],
         "speedup": [_speedup(run, first) for run in runs],
         "ranks": [_ranks(run) for run in runs],
-        "a step, median": [_step(run) for run in runs],
+        "a round, median" if "members" in (runs[0].steps or [{}])[0] else "a step, median": list(map(_step, runs)),
         "time in steps": [last(run, "training_seconds", "{:.3g} s") for run in runs],
         "of which": [_shares(run) if run.ranks > 1 else "" for run in runs],
         "waiting for data": ["" if run.ranks > 1 and "data" in _shares(run) else _data_share(run) for run in runs],
@@ -360,7 +362,7 @@ def _curves(sheet: Sheet, runs: Sequence[RunData]) -> None:
 POINTS = 400
 """Of a curve."""
 
-FROM_ZERO = ("learning rate", "samples a second", "distance from consensus")
+FROM_ZERO = ("learning rate", "samples a second", "distance from consensus", "members")
 """Charts whose axis begins there."""
 
 HELD_OUT, GUESSING, PERSISTENCE = "held out", "baseline", "persistence"
@@ -459,14 +461,23 @@ def _waits(sheet: Sheet, run: RunData) -> None:
 
 
 def _failures(sheet: Sheet, run: RunData) -> None:
-    if not run.events:
+    if not (events := [line for line in run.events if line["kind"] != "member"]):
         return
     sheet.text("h2", "Failures")
     rows = [
         [f"{line['step']:,}", f"{line['lost_seconds']:.1f} s" if "lost_seconds" in line else "", str(line.get("event"))]
-        for line in run.events
+        for line in events
     ]
     sheet.table(["went on from step", "time lost", "event"], rows)
+
+
+def _members(sheet: Sheet, run: RunData) -> None:
+    """Add which jobs have taken part in a joined run, and when."""
+    if events := [line for line in run.events if line["kind"] == "member"]:
+        sheet.text("h2", "Members")
+        times = (time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(line.get("time", 0))) for line in events)
+        rows = [[at, f"{line['step']:,}", str(line.get("event"))] for at, line in zip(times, events, strict=True)]
+        sheet.table(["time", "step", "event"], rows)
 
 
 SENTENCES = 4

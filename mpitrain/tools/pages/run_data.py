@@ -246,7 +246,7 @@ class RunData:
 
     @property
     def events(self) -> list[Line]:
-        """The lines of the metrics that tell of failures and of hosts."""
+        """The lines of the metrics that tell of failures, hosts and members."""
         return [line for line in self.lines if line["kind"] in EVENTS]
 
     @property

@@ -17,6 +17,9 @@ from mpitrain.training.store.damage import MISSING
 from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.training.store.torch_state import refuse_torch
 
+CODE = ("strategy", "algorithm", "topology", "compress")
+"""The options that may name a file of Python, and those that depend on them."""
+
 
 def _content(path: Path, what: str) -> dict[str, Any]:
     """Return the table in a file. A job gets that of its record, whatever has become of the file."""
@@ -69,6 +72,11 @@ def options_of(run: Path) -> dict[str, Any]:
     """Return the options in a run's configuration. Raise `UsageError` if this version cannot read the run."""
     check_format(run)
     return read_options(RunFolder(run).config, f"{run}: expected the folder of a run")
+
+
+def model_configuration(run: Path) -> Config:
+    """Return the configuration of a run whose model is to be used. No file that it names is run as code."""
+    return configuration({key: one for key, one in options_of(run).items() if key not in CODE}, RunFolder(run).config)
 
 
 def configuration(options: dict[str, Any], path: Path) -> Config:

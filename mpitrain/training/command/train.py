@@ -98,14 +98,12 @@ def run_training(
         folder.again = f"continue with --resume {folder.files.path}"
         folder.network = None if config.virtual is None else config.network or "flat"
         announcer = Announcer(config, new=folder.saved is None)
-        score = trainer.task._judged_by.key
-        mode: Literal["min", "max"] = "max" if trainer.task.higher_is_better(score) else "min"
-        stopping = [] if config.patience is None else [EarlyStopping(score, config.patience, mode=mode)]
+        score, mode = _judge_of(trainer)
         try:
             summary = fit(
                 trainer,
                 folder,
-                callbacks=[announcer, *stopping, KeepBest(score, mode=mode)],
+                callbacks=[announcer, *stopping_of(config, trainer), KeepBest(score, mode=mode)],
                 eval_every=config.eval_every,
                 save_every=config.save_every,
                 keep=config.keep,
@@ -158,6 +156,7 @@ def _build_trainer(
     """Read the data and make the trainer, as the checkpoint `saved` needs them. Return the completed options, too."""
     if saved is not None:
         config = replace(config, global_batch=config.global_batch or saved.origin.global_batch)
+        config = replace(config, replica_weights=config.replica_weights or saved.origin.replica_weights)
     # A run stores its rate as a step takes it. Those up to format 17 go on with one that is scaled.
     keeps_scaling = saved is not None and saved.origin.description.get("options", {}).get("scale_lr")
     if saved is not None and config.global_batch and config.scale_lr and not keeps_scaling:
@@ -181,6 +180,17 @@ def _build_trainer(
     samples = samples_for(world, config, run, schema, edition=edition, signals=signals)
     for note in notes_of(samples) if world.rank == 0 else ():
         logger.info("%s", note)
+    config, batch = sized_for(world, config, samples, first_ranks, is_new=saved is None)
+    trainer = build(world, config, samples, device, None if saved is None else Weights(saved, latest=True).stand_ins())
+    # From now on the batch is the same on any number of ranks.
+    config = config if keeps_scaling else config.with_rate_for(batch)
+    return replace(config, global_batch=trainer.global_batch, chosen=trainer.options.chosen), trainer
+
+
+def sized_for(
+    world: World, config: Config, samples: DescribedSamples, first_ranks: int | None = None, is_new: bool = True
+) -> tuple[Config, int]:
+    """Return the options with the defaults that follow from the samples, and the global batch. Collective."""
     has_microbatches = config.microbatches is not None
     config = agreed(world, lambda: config.suited(samples))
     batch = config.global_batch_on(first_ranks or world.size, samples.count)
@@ -188,13 +198,22 @@ def _build_trainer(
         config = replace(config, global_batch=batch)
     if config.model == "gpt" and samples.kind == "text" and not has_microbatches:
         config = config.with_microbatches_for(world.size, batch, samples.shape[0], _tokens_at_once(config, samples))
-    if saved is None and samples.kind == "text" and config.eval_samples is None:
+    if is_new and samples.kind == "text" and config.eval_samples is None:
         most = math.ceil(EVALUATED_TOKENS / samples.shape[0])
         config = replace(config, eval_samples=most if most < samples.test_count else None)
-    trainer = build(world, config, samples, device, None if saved is None else Weights(saved, latest=True).stand_ins())
-    # From now on the batch is the same on any number of ranks.
-    config = config if keeps_scaling else config.with_rate_for(batch)
-    return replace(config, global_batch=trainer.global_batch, chosen=trainer.options.chosen), trainer
+    return config, batch
+
+
+def _judge_of(trainer: Trainer) -> tuple[str, Literal["min", "max"]]:
+    """Return the name of the result by which a run is judged, and which way is better."""
+    score = trainer.task._judged_by.key
+    return score, "max" if trainer.task.higher_is_better(score) else "min"
+
+
+def stopping_of(config: Config, trainer: Trainer) -> list[Callback]:
+    """Return the callback of --patience, if that is given."""
+    score, mode = _judge_of(trainer)
+    return [] if config.patience is None else [EarlyStopping(score, config.patience, mode=mode)]
 
 
 def _tokens_at_once(config: Config, samples: DescribedSamples) -> int:

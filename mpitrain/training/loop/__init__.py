@@ -2,6 +2,8 @@
 
 import logging
 from collections.abc import Mapping, Sequence
+from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -46,6 +48,7 @@ def fit(
     path: str | Path | OpenFolder | None = None,
     *,
     start: str | Path | None = None,
+    join: str | Path | None = None,
     settings: Mapping[str, Any] | None = None,
     callbacks: Sequence[Callback] = (),
     eval_every: int | None = None,
@@ -66,6 +69,8 @@ def fit(
             `--survive` and a requeued job of SLURM find again.
         start: A checkpoint of another run, such as RUN/checkpoints/24. Until `path` has one of its own, the run goes
             on from there: with the optimiser's state and the order of the data. The other run is only read.
+        join: Instead of `path`: a folder in which several jobs train one model, and come and go. The trainer's
+            strategy, "diloco" or "local", then says how the jobs meet. Its ranks train synchronously.
         settings: Your hyperparameters by name, as rank 0 has them. `mpitrain runs` and `report` show which differ
             between runs. A resume warns of those that have changed.
         callbacks: Code to run after steps and evaluations: see `mpitrain.callbacks`.
@@ -107,6 +112,9 @@ def fit(
             begin_training(world)
             at_the_end.enter_context(listening_to(world, signals))
         at_the_end.enter_context(trainer._driven_by_fit())
+        if join is not None:
+            options = replace(options, tensorboard=tensorboard, profile=profile)
+            return _fit_joined(trainer, join, path or start, settings, callbacks, signals, options)
         model = ", ".join(name or type(trainer.model).__name__ for name in trainer._learners)
         folder = _open(trainer, model, path, start, settings, callbacks)
         signals.stuck = folder.saved is None
@@ -134,6 +142,35 @@ def fit(
         if summary is None:
             signals.leave(world)
     return summary | {"folder": str(run.folder)}
+
+
+def _fit_joined(
+    trainer: BaseTrainer,
+    folder: str | Path,
+    other_folder: object,
+    settings: Any,
+    callbacks: list[Callback],
+    signals: Signals,
+    options: Options,
+) -> dict[str, Any]:
+    """Do what `fit` does for a member of the joined run in a `folder`. `options` are those of `fit`. Collective."""
+    from mpitrain.training.loop.joined import Joining
+    from mpitrain.training.loop.joined.admission import check_program, rule_of
+
+    world, main = trainer.world, trainer._main
+    if other_folder is not None:
+        raise UsageError("join=: expected no other folder and no start= with it, since it names the run", agreed=True)
+    agreed(world, lambda: check_program(trainer, callbacks))
+    asked = replace(trainer.options, tensorboard=options.tensorboard, profile=options.profile)
+    joining = Joining(world, folder, agreed(world, lambda: rule_of(main.between_jobs or main.given.strategy, asked)))
+    if main.between_jobs is None:
+        main.train_synchronously()
+        trainer._connect()
+    close_when_unused(world, trainer, trainer.resources.close, trainer.mesh)
+    with closing(trainer.batches):
+        joining.admit(trainer, joining.open(trainer, settings))
+        summary = joining.train(trainer, callbacks, signals, options.eval_every, options.progress)
+    return signals.leave(world) if summary is None else summary
 
 
 def _is_error(kind: type[BaseException] | None) -> bool:

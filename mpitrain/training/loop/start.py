@@ -13,6 +13,7 @@ import signal
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
@@ -36,6 +37,7 @@ from mpitrain.training.store.checkpoint import Checkpoint, Weights, newest, newe
 from mpitrain.training.store.damage import reading
 from mpitrain.training.store.experiment import Experiment, plain_settings
 from mpitrain.training.store.folder_lock import check_attempt, watch_lock
+from mpitrain.training.store.rounds import refuse_joined
 from mpitrain.training.store.run_folder import MANIFEST, RunFolder
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.cleanup import close_when_unused
@@ -181,6 +183,8 @@ def open_folder(world: World, lock: Callable[[], RunFolder], start: Path | None 
         start = None if start is None else path_of_rank_0(world, start)
         files = locked or RunFolder(path)
         watch_lock(files.path)
+        for run in (files, *([] if start is None else [RunFolder(start)])):
+            from_rank_0(world, partial(refuse_joined, run))
         saved, experiment = newest_state(world, files), Experiment()
         if saved is not None:
             experiment = agreed(world, lambda: _stored_experiment(locked, start) if locked else experiment)

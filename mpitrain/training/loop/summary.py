@@ -364,6 +364,7 @@ def show(console: "Console", summary: dict[str, Any], folder: str, task: Task) -
         ("load of experts", describe_loads(summary.get("expert_loads", {}))),
         ("faults", describe_faults(summary)),
         ("failures", describe_failures(summary)),
+        ("member", describe_member(summary)),
         ("run folder", folder),
     ):
         if value:
@@ -386,6 +387,8 @@ def describe_faults(summary: Mapping[str, Any]) -> str:
         return ""
     arrived, lost, silenced = (faults[f"{fate}_messages"] for fate in ("arrived", "lost", "silenced"))
     parts = [f"{numbered(faults['crashed_ranks'])} crashed"] if faults["crashed_ranks"] else []
+    if "returned_ranks" in faults:
+        parts.append(f"{numbered(faults['returned_ranks'])} crashed and returned")
     parts.append(f"{lost + silenced:,} of {arrived + lost + silenced:,} messages never came")
     if faults["drift"] is not None:
         parts.append(f"that moved the mean by {100 * faults['drift']:.3g} %")
@@ -397,6 +400,15 @@ def describe_failures(summary: Mapping[str, Any]) -> str:
     if (share := summary.get("useful_share")) is None:
         return ""
     return f"{len(summary['failures']) or 'none'}; {100 * share:.1f} % of the time was useful"
+
+
+def describe_member(summary: Mapping[str, Any]) -> str:
+    """Return what a job has given to a run that it has joined; else ""."""
+    if (member := summary.get("member")) is None:
+        return ""
+    return (
+        f"{member['name']}: {counted(member['rounds'], 'round')}, {member['share_in_steps']:.0%} of the time in steps"
+    )
 
 
 def describe_parts(summary: Mapping[str, Any]) -> str:

@@ -9,10 +9,11 @@ KINDS = {
     "end": "at the end of a run, if callbacks have logged values since the last line",
     "failure": "under `run --survive`, for each failure of a rank or a host, at the step from which the run goes on",
     "host": "under `run --survive`, if a host answers again or is taken back, or a spare does not answer",
+    "member": "with `--join`, if a job comes, goes or is left out; there, a line of the kind `step` is of a round",
 }
 """When a line of each kind is written."""
 
-EVENTS = ("failure", "host")
+EVENTS = ("failure", "host", "member")
 """The kinds of lines that stay when a run goes back to an earlier step."""
 
 TEXTS = ("kind", "event")
@@ -77,13 +78,13 @@ FIELDS = (
     Field("worst_own_score", EVALUATED, "The worst of these scores; unless you log a value of this name."),
     Field("event", EVENTS, "What has happened, as on the screen."),
     Field("time", EVENTS, "When, in seconds since 1970."),
-    Field("lost_seconds", EVENTS, "The time of the steps that are taken again, and of the restart."),
+    Field("lost_seconds", EVENTS[:2], "The time of the steps that are taken again, and of the restart."),
 )
 
 YIELDING = ("gradient_norm", "data_seconds", "own_score", "worst_own_score", "sent_bytes")
 """Fields that programs often log themselves. Then theirs count."""
 
-_NAMES = {field.name for field in FIELDS if field.kinds != EVENTS} - {SCORE, TERM, *YIELDING}
+_NAMES = {field.name for field in FIELDS if field.kinds[0] not in EVENTS} - {SCORE, TERM, *YIELDING}
 _PREFIXES = tuple(name.removesuffix(SCORE) for name in _NAMES if name.endswith(SCORE))
 
 

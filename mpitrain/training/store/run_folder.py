@@ -20,6 +20,7 @@
 
 Files appear whole or not at all: they are written under another name and then renamed. A new kind of file needs
 an entry in `FILE_OF_A_RUN` of mpitrain/base/files/output_checks.py, so that no command's output replaces it.
+In a run that jobs join, all of them write: see rounds.py.
 """
 
 import errno
@@ -60,6 +61,7 @@ from mpitrain.training.store.folder_lock import (
 )
 from mpitrain.training.store.formats import refuse_newer
 from mpitrain.training.store.metric_fields import EVENTS, KINDS, TEXTS
+from mpitrain.training.store.summary_file import summary_json
 from mpitrain.training.upgrade.migrations import FORMAT1_FILE, FORMAT1_FOLDER, UNREADABLE, format1_step
 
 MANIFEST = "manifest.json"
@@ -483,7 +485,7 @@ class RunFolder:
         self._lock = None
 
     def write_summary(self, summary: dict[str, Any]) -> None:
-        write_whole(self.summary, [json.dumps(summary, indent=2, allow_nan=False).encode(), b"\n"])
+        write_whole(self.summary, summary_json(summary))
 
 
 def tensorboard_writer() -> Any:

@@ -6,6 +6,7 @@ keys, and holds ours of the same names:
     {"steps": "many", "failures": 3, ..., "mpitrain.callbacks": {"keys": ["steps", "failures"], "ours": {"steps": 40}}}
 """
 
+import json
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -32,6 +33,11 @@ def without_added(summary: Mapping[str, Any]) -> dict[str, Any]:
 
     kept = {key: value for key, value in summary.items() if key not in note["keys"] or is_result(key)}
     return kept | dict(note["ours"])
+
+
+def summary_json(summary: Mapping[str, Any]) -> list[bytes]:
+    """Return the bytes of summary.json."""
+    return [json.dumps(summary, indent=2, allow_nan=False).encode(), b"\n"]
 
 
 def read_summary(path: Path) -> dict[str, Any]:

@@ -27,7 +27,7 @@ from mpitrain.training.trainer.descent import Descent, LineSearch
 from mpitrain.training.trainer.ingredients import Ingredients
 from mpitrain.training.trainer.passes import Passes
 from mpitrain.training.trainer.unused import UnusedParameters
-from mpitrain.training.weights.initial import Initial
+from mpitrain.training.weights.initial import start_of
 from mpitrain.training.weights.layer_state import LayerAttributes
 from mpitrain.training.weights.learner_state import LearnerState
 from mpitrain.training.weights.start import Start
@@ -46,6 +46,7 @@ class BoundLearner(LearnerState):
     """
 
     passes: Passes
+    between_jobs: Maker | None = None  # in a joined run: the strategy by which its jobs meet
     schedule_at: int | None = None  # in a joined run: the step of the schedule, which follows the samples of all
 
     def __init__(self, world: World, run: Description, given: Ingredients):
@@ -95,13 +96,27 @@ class BoundLearner(LearnerState):
         run = replace(self._run, options=replace(self._asked, chosen=chosen))
         self._set_up(run, self.given._replace(samples=self.samples, initial=start, frozen=self.frozen))
 
-    def train_synchronously(self, initial: Initial) -> None:
-        """Make the parts anew with the strategy `sync`, and with these `initial` weights."""
+    def train_synchronously(self) -> None:
+        """Make the parts anew with the strategy `sync`. The strategy so far is the one `between_jobs` from now on."""
+        start = start_of(self.world, self.model, None, (), self.samples)._replace(notes=(), warnings=())
         self.close()
+        self.between_jobs = self.given.strategy
         run = replace(self._run, options=replace(self._run.options, strategy="sync"))
-        making = Maker(DataParallel).with_fitting(**{name: getattr(run.options, name) for name in OF_THE_EXCHANGE})
-        given = self.given._replace(samples=self.samples, mesh=self.mesh, strategy=making, frozen=self.frozen)
-        self._set_up(run, given._replace(initial=initial, reinitialise=()))
+        making = Maker(DataParallel).with_fitting(
+            **{key: self.between_jobs.arguments.get(key) for key in OF_THE_EXCHANGE}
+        )
+        self._set_up(
+            run,
+            self.given._replace(
+                samples=self.samples, mesh=self.mesh, strategy=making, initial=start, frozen=self.frozen
+            ),
+        )
+
+    def count_replicas_equally(self) -> None:
+        """Take replica_weights="equal" from now on, as a stored run has."""
+        self._run = replace(self._run, options=replace(self._run.options, replica_weights="equal"))
+        self.options = self.passes.options = self._run.options
+        self.take(self.samples, self.shown)
 
     def take(self, samples: Any, shown: tuple[float, ...]) -> None:
         """Train on these `samples` from now on."""
@@ -159,11 +174,16 @@ class BoundLearner(LearnerState):
 
     def has_diverged(self, loss: float, updated: bool) -> bool:
         """Return whether a step's loss or gradient was not finite, unless a scale of the loss explains that."""
+        if (between := self.strategy._between_replicas).sits_out:
+            return False
         if math.isnan(self.first_loss) and math.isfinite(loss):
             self.first_loss = loss
         self._has_updated |= updated
         may_overflow = self.update.loss_scale is not None and self.update.scale >= LEAST_SCALE
-        return not (math.isfinite(loss) and (updated or may_overflow))
+        if not math.isfinite(loss) or updated or may_overflow:
+            return not math.isfinite(loss)
+        # The `learn` of a model of its own may have chosen to take no step.
+        return between.alike or self.update.has_refused or not self.update.are_finite(between.gradients)
 
     def has_skipped_all(self, done: int) -> bool:
         """Return whether the run ends when so many steps are `done`, and the scale of the loss has skipped each."""

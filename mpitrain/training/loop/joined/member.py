@@ -1,0 +1,319 @@
+"""One member's way through the rounds of a joined run.
+
+    fast member    step step step step | give | step | take the result
+    slow member    s t e p   s t e p     | give, close | take the result
+
+The first member that has taken all steps of a round gives its change. Then the others give theirs, with the steps that
+they have. Whoever sees that all have come closes the round; so does whoever has waited until its deadline. Meanwhile a
+member takes a few more steps, which count in the next round, as in Streaming DiLoCo.
+
+Only rank 0 touches the folder. It tells the other ranks what to do next.
+"""
+
+import math
+import random
+import statistics
+import time
+from collections import deque
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from enum import IntEnum
+from functools import partial
+from typing import Any, Protocol
+
+import numpy as np
+
+from mpitrain.base.messages.log import logger
+from mpitrain.engines.agreement import agreed, from_rank_0
+from mpitrain.errors import UsageError
+from mpitrain.training.loop.joined.ledger import VALUES, Ledger, Report, next_result
+from mpitrain.training.store.rounds import Arrays, Result, Rounds
+from mpitrain.world import World
+
+DEADLINE, PACES, SLOWEST = 1.0, 3, 600.0
+"""A member waits for another one so many seconds, plus so many of that one's paces. No pace is above the third."""
+
+OVERLAP = 4
+"""While it waits, a member takes at most 1 / OVERLAP of a round's steps. With more, the outer momentum oscillates."""
+
+LOOKS, QUICKEST, LONGEST = 40, 0.005, 1.0
+"""A member looks into the folder so many times in a round, but with pauses of at least and at most so many seconds."""
+
+MOST_LEFT_OUT = 3
+"""A member ends if so many of its changes in a row are left out."""
+
+SPARE_BATCHES = 1 << 30
+"""A member that has no tickets takes batches from a random place beyond this one."""
+
+
+class Worker(Protocol):
+    """What trains for a member. Its methods are collective; arrays are only given and returned on rank 0."""
+
+    @property
+    def wants_to_leave(self) -> bool:
+        """Whether this rank wants the member to leave."""
+
+    def take_step(self, ledger: Ledger, samples: int, tickets: tuple[int, int]) -> tuple[int, Mapping[str, float]]:
+        """Take a step after so many `samples` of all members. Return its samples, and its results by name.
+
+        The `tickets` are the numbers of its batch, and of the next step's.
+        """
+
+    def arrays(self) -> Arrays:
+        """Return a copy of the model."""
+
+    def load(self, arrays: Arrays, exactly: bool) -> None:
+        """Go on with a model. Unless it does so `exactly`, layers keep their own attributes."""
+
+    def evaluate(self, ledger: Ledger) -> Mapping[str, float]:
+        """Return the results on the held-out samples."""
+
+
+class Next(IntEnum):
+    """What rank 0 has found in the folder."""
+
+    NOTHING = 0
+    DUE = 1
+    RESULT = 2
+
+
+class Member:
+    """Lets a `worker` take part in the `rounds` of a folder, from the result `base`, which only rank 0 needs.
+
+    `about` says what data the member has. Its methods are collective.
+
+    Attributes:
+        ledger: That of the latest result.
+        counted: The number of rounds in which its change has counted.
+        has_evaluated_last: Whether the worker has evaluated the run's last weights.
+    """
+
+    def __init__(
+        self,
+        world: World,
+        rounds: Rounds,
+        name: str,
+        about: Report,
+        worker: Worker,
+        base: Any,
+        eval_every: int | None = None,
+    ):
+        self.world, self.rounds, self.name, self.worker = world, rounds, name, worker
+        self._about, self._eval_every = about, eval_every
+        self.base: Result = base
+        self._newer: Result | None = None
+        self.ledger = Ledger.of(from_rank_0(world, lambda: base.ledger))
+        self._tickets = deque(range(*self.ledger.tickets.get(name, (0, 0))))
+        self._spare = SPARE_BATCHES + random.Random(name).randrange(SPARE_BATCHES)
+        self._ticket = self._next_ticket()
+        self._steps: list[tuple[int, Mapping[str, float]]] = []  # that are in no change yet
+        self._step_seconds, self._giving_seconds = deque([0.0], 5), deque([0.0], 3)
+        self._has_stepped = self._is_leaving = self.has_evaluated_last = False
+        self._looked = -math.inf
+        self._left_out = self.counted = 0
+
+    def take_part(self) -> bool:
+        """Train until the run ends, or until the worker wants to leave. Return True if the run has ended."""
+        self.worker.load(self.base.arrays if self.world.rank == 0 else {}, exactly=True)
+        has_left = False
+        while not (self.ledger.has_ended or has_left):
+            has_left = self._take_round()
+        return self.ledger.has_ended
+
+    def _take_round(self) -> bool:
+        """Take part in the round that starts from `base`, and take a later result. Return True if it was the last."""
+        ledger, self._began = self.ledger, time.monotonic()
+        self._has_knocked = self.name in ledger.expected and not ledger.evaluates
+        scores: Mapping[str, float] = {}
+        if ledger.evaluates and not self._is_leaving:
+            self._on_rank_0(partial(self._knock, 1 + self._about.held_out / self._about.batch))
+            scores = self.worker.evaluate(ledger)
+            self.has_evaluated_last = ledger.samples >= ledger.total
+
+        sharing = len({self.name, *ledger.expected})
+        quota = min(ledger.terms.every, math.ceil((ledger.total - ledger.samples) / (sharing * self._about.batch)))
+        found = self._ask(self._look)
+        while len(self._steps) < quota and not self._is_leaving:
+            if found is Next.RESULT or (found is Next.DUE and self._steps):
+                break
+            self._step(0)
+            found = self._ask(self._look)
+        if found is Next.RESULT:  # the others have gone on without this member
+            self._take_result(None)
+            return self._is_leaving
+
+        leaves, given = self._is_leaving, sum(samples for samples, _ in self._steps)
+        sent = self._give(scores)
+        spare_steps = ledger.terms.every // OVERLAP if ledger.samples + sharing * given < ledger.total else 0
+        while self._ask(self._wait) is not Next.RESULT:
+            if len(self._steps) < spare_steps and not self._is_leaving:
+                self._step(given)
+            else:
+                time.sleep(self._pause)
+        self._take_result(sent)
+        return leaves
+
+    def _ask(self, look: Callable[[], Next]) -> Next:
+        """Return what rank 0 finds by a `look`, and learn whether any rank wants to leave."""
+        found, fault = Next.NOTHING, None
+        if self.world.rank == 0 and time.monotonic() - self._looked >= self._pause:
+            self._looked = time.monotonic()
+            try:
+                found = look()
+            except UsageError as error:
+                fault = error
+        own = np.array([found, self.worker.wants_to_leave, fault is not None], np.int32)
+        number, leaves, has_failed = (self.world.allreduce(own, "max") if self.world.size > 1 else own).tolist()
+        if has_failed:
+            self._on_rank_0(partial(_raise, fault))
+        self._is_leaving |= bool(leaves)
+        return Next(number)
+
+    def _on_rank_0(self, action: Callable[[], None]) -> None:
+        agreed(self.world, lambda: action() if self.world.rank == 0 else None)
+
+    # Steps
+
+    def _next_ticket(self) -> int:
+        self._spare += 1
+        return self._tickets.popleft() if self._tickets else self._spare
+
+    def _step(self, given: int) -> None:
+        """Take a step. The schedule assumes that the others have as many samples as this member has, or has `given`."""
+        began, own = time.monotonic(), given + sum(samples for samples, _ in self._steps)
+        tickets = self._ticket, self._next_ticket()
+        self._ticket = tickets[1]
+        samples = self.ledger.samples + own * len({self.name, *self.ledger.expected})
+        self._steps.append(self.worker.take_step(self.ledger, samples, tickets))
+        self._step_seconds.append(time.monotonic() - began)
+        self._has_stepped = True
+
+    def _pace(self, steps: float = 1) -> float:
+        """Return the seconds for so many `steps` and a change. A time for which the job was frozen does not count."""
+        giving = statistics.median_low(self._giving_seconds)
+        return min(SLOWEST, steps * statistics.median_high(self._step_seconds) + giving)
+
+    @property
+    def _pause(self) -> float:
+        return min(LONGEST, max(QUICKEST, self._pace(self.ledger.terms.every) / LOOKS))
+
+    def _give(self, scores: Mapping[str, float]) -> Arrays:
+        """Write the change of the steps so far. Return the model that it leads to."""
+        began, steps, self._steps = time.monotonic(), self._steps, []
+        sent = self.worker.arrays() if steps else {}
+        names = dict.fromkeys(name for _, results in steps for name in results)
+        means = {name: statistics.fmean(one[name] for _, one in steps if name in one) for name in names}
+        report = replace(
+            self._about,
+            steps=len(steps),
+            samples=sum(samples for samples, _ in steps),
+            wants=0 if self._is_leaving else max(0, 2 * self.ledger.terms.every - len(self._tickets)),
+            pace=self._pace(),
+            means={name: mean for name, mean in means.items() if math.isfinite(mean)},
+            scores={name: score for name, score in scores.items() if math.isfinite(score)},
+            leaves=self._is_leaving,
+        )
+
+        def write() -> None:
+            start = self.base.arrays
+            change = {key: start[key] - array if key.startswith(VALUES) else array for key, array in sent.items()}
+            self.rounds.give(self.base.number, self.name, change, vars(report))
+
+        self._on_rank_0(write)
+        self._given_at, self._looked = time.monotonic(), -math.inf
+        self._giving_seconds.append(self._given_at - began)
+        self._lists_at = self._given_at
+        self._claims = 0
+        return sent
+
+    def _take_result(self, sent: Arrays | None) -> None:
+        """Go on from the newer result. If the change to `sent` has counted there, the later steps are kept."""
+        number, stored = from_rank_0(self.world, self._advance)
+        self.ledger = ledger = Ledger.of(stored)
+        has_counted = sent is not None and number == 1 and self.name in ledger.tickets
+        self.counted += has_counted
+        self._tickets.extend(range(*ledger.tickets[self.name]) if has_counted else ())
+        self._left_out = self._left_out + 1 if self.name in ledger.left_out else 0
+        if self._left_out == MOST_LEFT_OUT:
+            raise UsageError(
+                f"{self.rounds.run.path}: {MOST_LEFT_OUT} changes of this job in a row were left out, since "
+                f"{ledger.left_out[self.name]}; check this node and its file system",
+                agreed=True,
+            )
+        arrays = dict(self.base.arrays) if self.world.rank == 0 else {}
+        if self._steps and has_counted and not (ledger.evaluates or ledger.has_ended):
+            assert sent is not None
+            now = self.worker.arrays()
+            arrays |= {key: arrays[key] + (now[key] - sent[key]) for key in now if key.startswith(VALUES)}
+        else:
+            self._steps = []
+        self.worker.load(arrays, exactly=bool(ledger.evaluates) or ledger.has_ended or self._is_leaving)
+
+    # On rank 0
+
+    def _advance(self) -> tuple[int, Mapping[str, Any]]:
+        """Make the newer result the `base`. Return by how many rounds it is newer, and its ledger."""
+        assert self._newer is not None
+        rounds, self.base, self._newer = self._newer.number - self.base.number, self._newer, None
+        for name, why in self.base.ledger["left_out"].items():
+            logger.warning("round %d: the change of %s is left out: %s", self.base.number, name, why)
+        return rounds, self.base.ledger
+
+    def _knock(self, steps: float = 1) -> None:
+        self.rounds.knock(self.base.number, self.name, self._pace(steps))
+        self._has_knocked = self._has_stepped  # else it does not know its pace yet
+
+    def _has_newer(self) -> bool:
+        """Read a newer result, if there is one."""
+        number = self.rounds.newest()
+        found = None if number in (None, self.base.number) else self.rounds.result(number or 0)
+        if number is None or (found is not None and found.ledger["run"] != self.ledger.run):
+            raise UsageError(f"{self.rounds.run.path}: the run was removed or replaced; start this job again")
+        if found is not None and found.number > self.base.number:
+            self._newer = found
+        return self._newer is not None
+
+    def _look(self) -> Next:
+        """Look between the steps of a round."""
+        if self._has_newer():
+            return Next.RESULT
+        if not self._has_knocked:
+            self._knock()
+        return Next.DUE if self.rounds.is_due(self.base.number) else Next.NOTHING
+
+    def _wait(self) -> Next:
+        """Look after the change is given, and close the round if it is time.
+
+        The member that comes last finds all changes at once. Since two may miss each other, the first by name keeps
+        listing the round; the others do so again at their deadline.
+        """
+        if self._has_newer():
+            return Next.RESULT
+        if (now := time.monotonic()) < self._lists_at:
+            return Next.NOTHING
+        number = self.base.number
+        paces, changes = self.rounds.presence(number)
+        for name, (pace, _) in self.ledger.expected.items():
+            paces[name] = max(paces.get(name, 0.0), pace)
+        awaited = [min(SLOWEST, pace) for name, pace in paces.items() if name not in changes]
+        if self.name not in changes:  # the listing is late
+            awaited.append(self._pace())
+        if awaited and now < (deadline := self._given_at + DEADLINE + PACES * max(awaited)):
+            self._lists_at = now if self.name == min(changes, default=self.name) else deadline
+        elif self.name not in changes and now < self._given_at + SLOWEST:
+            self._lists_at = now + DEADLINE
+        elif self.rounds.mark(number, f"closing.{self._claims}"):
+            seconds = now - self._began
+            following = partial(next_result, self.base, files=changes, seconds=seconds, eval_every=self._eval_every)
+            self.rounds.close(self.base, self.name, following)
+            self._lists_at = time.monotonic() + DEADLINE
+            self._claims += 1
+        else:  # another member is closing it, or has died of that
+            self._lists_at = now + DEADLINE + PACES * len(changes) * self._pace(0)
+            self._claims += 1
+        return Next.RESULT if self._has_newer() else Next.NOTHING
+
+
+def _raise(error: UsageError | None) -> None:
+    assert error is not None
+    raise error

@@ -1,0 +1,149 @@
+"""A trainer as the worker of a member: its steps and evaluations, with their callbacks and their output."""
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from mpitrain.base.array import assign, to_host
+from mpitrain.base.files.tensor_files import pack_arrays, unpack_arrays
+from mpitrain.engines.agreement import vector_from
+from mpitrain.nn.marks import marks_of
+from mpitrain.training.loop.callbacks import Callback
+from mpitrain.training.loop.display import EpochEnd, display
+from mpitrain.training.loop.joined.ledger import VALUES, Ledger
+from mpitrain.training.loop.run import Run
+from mpitrain.training.loop.signals import Signals
+from mpitrain.training.loop.steps import EpochTotals
+from mpitrain.training.loop.time_shares import TimeShares
+from mpitrain.training.scoring.evaluation import Evaluation
+from mpitrain.training.store.checkpoint import LAYERS, STATISTICS
+from mpitrain.training.store.rounds import Arrays
+from mpitrain.training.store.run_folder import RunFolder
+from mpitrain.training.store.saved_state import SavedState
+from mpitrain.training.trainer.base import BaseTrainer
+
+ENDLESS = 1 << 60
+"""The last step of a member that has no limit of its own."""
+
+RESOLVED = 1000
+"""The times of so many steps are summed at once."""
+
+
+def arrays_of(trainer: BaseTrainer) -> dict[str, np.ndarray]:
+    """Return a copy of a trainer's model on rank 0, by the keys of a checkpoint, without frozen weights. Collective."""
+    main, layout = trainer._main, trainer.partition.layout
+    buffers = main.mean_statistics() if trainer.statistics_differ else main.replica.buffers
+    attributes = trainer._attribute_weights(all_come=True)
+    if trainer.world.rank:
+        return {}
+    values = layout.named(np.array(to_host(trainer.strategy.masters)))
+    statistics = layout.named_buffers(np.array(to_host(buffers))) | marks_of(trainer.model)
+    return (
+        {VALUES + name: array for name, array in values.items()}
+        | {f"{STATISTICS}/{name}": array[np.newaxis] for name, array in statistics.items()}
+        | {f"{LAYERS}/{name}": array for name, array in attributes.items()}
+    )
+
+
+class TrainerWorker(Run):
+    """The `Worker` of a member, which callbacks see as their run. Collective to make.
+
+    Attributes:
+        held_out: The latest evaluation, on this member's samples.
+        totals: The sums over the steps since the one before.
+        shares: The times of its steps.
+    """
+
+    def __init__(
+        self, trainer: BaseTrainer, files: RunFolder, callbacks: Sequence[Callback], signals: Signals, ledger: Ledger
+    ):
+        super().__init__(trainer, files, callbacks)
+        self._signals, self._ledger = signals, ledger
+        self.held_out: Evaluation | None = None
+        self.totals, self.shares = EpochTotals(), TimeShares(self.world)
+        self.train_loss: float | None = None
+        self.screen = display(self.world, "none", 0, 0, trainer.task.score)
+        batches = trainer.batches
+        batches.close()
+        batches.last = trainer.options.steps or ENDLESS
+        if batches._ahead is not None:
+            batches._ahead.end = batches.last * batches.microbatches
+        # With another batch, this member has its own tickets. They must not lead to the samples that others have now.
+        self._first_ticket = (
+            (batches.global_batch != ledger.terms.batch) * batches.global_batch * batches.steps_an_epoch
+        )
+
+    def show(self, progress: str) -> None:
+        """Show steps and evaluations from now on, as the option `progress` says."""
+        ledger = self._ledger
+        epochs = math.ceil(ledger.total / ledger.pool)
+        self.screen = display(self.world, progress, epochs, ledger.steps, self.trainer.task.score)
+
+    @property
+    def wants_to_leave(self) -> bool:
+        """Whether a signal, a callback or the limit of steps ends this member."""
+        return bool(self._signals.ending or self._hooks.wish) or self.trainer.done >= self.trainer.batches.last
+
+    def call(self, hook: str, *arguments: Any, agreeing: bool = True) -> None:
+        """Call a hook of the callbacks, and adopt what they write into the weights. Collective."""
+        if self._hooks.has(hook):
+            self.trainer._watch_writes()
+            self._hooks.call(hook, lambda: (self, *arguments), agreeing)
+            self.trainer._end_watch()
+
+    def take_step(self, ledger: Ledger, samples: int, tickets: tuple[int, int]) -> tuple[int, Mapping[str, float]]:
+        """See `Worker`."""
+        trainer, batches = self.trainer, self.trainer.batches
+        batches.tickets = {trainer.done + at: self._first_ticket + ticket for at, ticket in enumerate(tickets)}
+        batches.steps = ledger.steps
+        trainer._main.schedule_at = step = min(ledger.step_at(samples), ledger.steps - 1)
+        done = trainer.step()
+        self.totals.add(done)
+        self.shares.add(done)
+        if trainer.done % RESOLVED == 0:
+            self.shares.resolve()
+        self.call("after_step", done, agreeing=False)
+        self.screen.step(done._replace(step=step + 1, epoch=min(samples, ledger.total - 1) // ledger.pool + 1))
+        results = {"loss": done.loss} if done.has_loss else {}
+        results |= {trainer.task.score.key: done.score} if done.targets else {}
+        return done.samples, {**results, "lr": done.lr, **done.terms, **self._hooks.take_logged()}
+
+    def arrays(self) -> Arrays:
+        """See `Worker`."""
+        self.trainer._settle_writes()
+        return arrays_of(self.trainer)
+
+    def load(self, arrays: Arrays, exactly: bool) -> None:
+        """See `Worker`."""
+        trainer, world = self.trainer, self.world
+        layout, masters, buffers = trainer.partition.layout, trainer.strategy.masters, trainer.replica.buffers
+        trainer._end_watch()
+        trainer._main.restore_statistics()
+        if world.rank == 0:
+            for name, view in layout.named(masters).items():
+                assign(view, arrays[VALUES + name])
+            for name, view in layout.named_buffers(buffers).items():
+                assign(view, arrays[f"{STATISTICS}/{name}"][0])
+        for vector in (one for one in (masters, buffers) if one.size and world.size > 1):
+            world.bcast(vector)
+        trainer.strategy.publish()
+        own = {key: array for key, array in arrays.items() if key.startswith(f"{LAYERS}/")}
+        if exactly and (packed := vector_from(world, pack_arrays(own) if own else np.empty(0, np.uint8))).size:
+            trainer._main.attributes.load(SavedState([unpack_arrays(packed)]), trainer.done)
+
+    def evaluate(self, ledger: Ledger) -> Mapping[str, float]:
+        """See `Worker`."""
+        totals, self.totals = self.totals, EpochTotals()
+        self.held_out = held_out = self.trainer.evaluate()
+        self.train_loss = totals.loss if totals.targets else self.train_loss
+        end = EpochEnd(ledger.epoch(ledger.evaluates == "epoch"), ledger.step, 0.0)
+        self.screen.epoch(
+            end, totals.loss if totals.targets else math.nan, held_out, totals.rate, self.shares.resolve()
+        )
+        if self._hooks.has("after_evaluation"):
+            own = {**held_out.metrics, "train_loss": totals.loss}
+            own = dict(zip(own, self.world.bcast(np.array(list(own.values()))).tolist(), strict=True))
+            self.call("after_evaluation", own | self._hooks.latest)
+        return held_out.metrics

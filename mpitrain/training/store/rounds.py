@@ -1,0 +1,364 @@
+"""The folder of a run that jobs join. It has no lock and no leader: any member may write the next result.
+
+    checkpoints/12/                   the result of 12 rounds, a checkpoint; the round that starts from it meets here
+        0-9f8a7b6c.safetensors        the weights, and the ledger (loop/joined/ledger.py)
+        1-00c4d1e2.safetensors        the velocity of the outer optimiser, which only the closing member reads
+        manifest.json, schema.json
+        NAME.250.here                 a member takes part, and needs 250 ms to answer
+        NAME.5d41402a.change          its change of the weights; the name has the checksum
+        due                           some member has given its change, so the others should give theirs
+        closing.0                     some member is closing the round; only a hint, so that not all read all
+        NAME.result/                  the next result, until it is renamed to checkpoints/13
+
+A round has one result, by two rules. A result gets its name by one `rename` of its folder, which fails if a folder of
+that name has files. And rounds are deleted oldest first: a member that was frozen until round 13 is gone has lost its
+draft with round 12, so it has nothing to rename. Listings, markers and clocks only decide how long members wait.
+"""
+
+import errno
+import json
+import os
+import re
+import shutil
+import stat
+import zlib
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from mpitrain.base.files import private_name
+from mpitrain.base.files.access import NOTED, create, group_for, restrict
+from mpitrain.base.messages.spelling import named
+from mpitrain.errors import UsageError
+from mpitrain.training.store.checkpoint import Origin, file_content, read, run_notes, seal
+from mpitrain.training.store.damage import MISSING, Damaged, reading
+from mpitrain.training.store.formats import FORMAT
+from mpitrain.training.store.rank_files import RankFile, RankFiles
+from mpitrain.training.store.run_folder import MANIFEST, SCHEMA, RunFolder, cannot_write
+
+Arrays = Mapping[str, np.ndarray]
+
+LEDGER = "ledger"
+"""The key of the ledger in the entry "run" of a result."""
+
+KEPT = 3
+"""So many results stay, so that a reader has two rounds to open the newest."""
+
+JOINED = "joined"
+"""The key in the description of a run by which it is known as one that jobs join."""
+
+FOUNDING = "founding"
+"""The folder in checkpoints/ from which the founder's other files move to their places."""
+
+NAME = r"[\w-]{1,80}"
+HERE, CHANGE = re.compile(rf"({NAME})\.(\d{{1,9}})\.here"), re.compile(rf"({NAME})\.([0-9a-f]{{8}})\.change")
+DUE = "due"
+
+
+class Result(NamedTuple):
+    """The state of a run after `number` rounds. `notes` are the other plain values of a checkpoint.
+
+    Once it is written, `files` has those of this result, and then the frozen ones.
+    """
+
+    number: int
+    origin: Origin
+    schema: bytes
+    arrays: Arrays
+    ledger: Mapping[str, Any]
+    notes: Mapping[str, Any] = {}
+    files: Sequence[RankFile] = ()
+
+
+class Presence(NamedTuple):
+    """The members of a round by name: the seconds that each needs to answer, and the files of their changes."""
+
+    paces: dict[str, float]
+    changes: dict[str, Path]
+
+
+class Rounds:
+    """The files of the joined run in a `path`. Methods raise `UsageError` if the file system refuses."""
+
+    def __init__(self, path: Path):
+        self.run = RunFolder(path)
+        self.run.check_is_run()
+
+    def _of(self, number: int) -> Path:
+        return self.run.checkpoints / str(number)
+
+    def open(self) -> None:
+        """Make the folder if it is not there. Close it to users who cannot read what this process has read.
+
+        The other members pass on what this one has learnt, so the modes of its own files would not do. A folder that
+        only its group may enter and write is meant to be shared with that group.
+        """
+        path = self.run.path
+        is_private = group_for(path / MANIFEST, NOTED) is not None
+        try:
+            path.mkdir(0o700 if is_private else 0o777, parents=True, exist_ok=True)
+            mode = path.stat().st_mode
+        except OSError as error:
+            raise UsageError(f"{path}: cannot make this folder: {error.strerror}; choose another one") from None
+        if not mode & stat.S_IWGRP:
+            restrict(path, NOTED)
+        if is_private and path.stat().st_mode & stat.S_IXOTH:
+            raise UsageError(
+                f"{path}: all users may read it, but not the data or weights that this job has read: expected a closed "
+                f"folder; to share the model with its group alone, run chmod o-rwx {path}"
+            )
+
+    def _share(self, *paths: Path) -> None:
+        """Let the group use and remove these files and folders of ours, if it may write into the run's folder."""
+        run = self.run.path.stat()
+        for path in paths if run.st_mode & stat.S_IWGRP else ():
+            own = path.lstat()
+            with suppress(PermissionError):  # this user is not in the group, or the file system has no owners
+                os.chown(path, -1, run.st_gid, follow_symlinks=False)
+                if not stat.S_ISLNK(own.st_mode):
+                    path.chmod(own.st_mode | (0o2070 if stat.S_ISDIR(own.st_mode) else 0o060))
+
+    @contextmanager
+    def _unless_deleted(self, number: int) -> Iterator[None]:
+        """Use the files of a round. If that fails since the round has been deleted, skip the rest of the block."""
+        try:
+            yield
+        except (OSError, UsageError) as error:
+            if _exists(self._of(number) / MANIFEST):
+                raise cannot_write(self._of(number), error) if isinstance(error, OSError) else error from None
+
+    # Results
+
+    def newest(self) -> int | None:
+        """Return the number of the newest result that this host sees; None if the run has not begun."""
+        with suppress(*MISSING), reading(self.run.checkpoints):
+            return max((int(name) for name in os.listdir(self.run.checkpoints) if name.isdecimal()), default=None)
+        return None
+
+    def result(self, number: int) -> Result | None:
+        """Return a result without its velocity; None if it has been deleted."""
+        path = self._of(number)
+        with self._unless_deleted(number):
+            try:
+                found = read(path)
+                if not (found.origin.description.get(JOINED) and isinstance(found.states, RankFiles)):
+                    raise UsageError(
+                        f"{self.run.path} holds the run of one job, expected one that jobs join; choose another "
+                        f"folder, and give this one as {named('init_weights')}"
+                    )
+                arrays = _verified(found.states[0])
+                schema = (path / SCHEMA).read_bytes() if found.origin.schema else b""
+                if schema and f"{zlib.crc32(schema):08x}" != found.origin.schema:
+                    raise Damaged(f"{path / SCHEMA}: damaged: expected the checksum {found.origin.schema}")
+            except Damaged as error:
+                raise Damaged(f"{error}; end all members, and remove {path} to go on from the round before") from None
+            notes = run_notes(arrays.pop("run"))
+            return Result(number, found.origin, schema, arrays, notes.pop(LEDGER), notes, found.states)
+        return None
+
+    def found(self, first: Result, frozen: Arrays, furnish: Callable[[RunFolder], None]) -> None:
+        """Begin the run with its `first` result, unless another job does so. `furnish` writes its other files."""
+        run = self.run
+        try:
+            run.check_unused()
+            if (other := next(filter(Path.exists, (run.config, run.metrics, run.experiment)), None)) is not None:
+                raise UsageError(f"{run.path} holds {other.name}, expected a new folder for jobs to join; choose one")
+        except UsageError:
+            if self.newest() is None:
+                raise
+            return
+        draft = private_name(run.checkpoints)
+        try:
+            others = RunFolder(draft / FOUNDING)
+            for folder in (draft / "0", others.frozen if frozen else others.path):
+                folder.mkdir(parents=True)
+            sizes = _write(others.frozen, "0-{}.safetensors", frozen) if frozen else {}
+            _write_result(draft / "0", first, {}, sizes)
+            _write_file(others.metrics, [])
+            furnish(others)
+            self._share(draft, *draft.rglob("*"))
+            _rename_unless_there(draft, run.checkpoints)
+        except OSError as error:
+            raise cannot_write(run.path, error) from None
+        finally:
+            shutil.rmtree(draft, ignore_errors=True)
+
+    def finish_founding(self) -> None:
+        """Move the founder's other files to their places. Each member does so, since the founder may have died."""
+        folder = self.run.checkpoints / FOUNDING
+        with suppress(OSError):
+            for path in list(folder.iterdir()):
+                with suppress(OSError):  # another member has moved it
+                    path.rename(self.run.path / path.name)
+            folder.rmdir()
+
+    def close(self, base: Result, name: str, following: Callable[[Arrays, int], tuple[Result, Arrays]]) -> None:
+        """Make the result that follows `base`, unless another member has done so.
+
+        `following` returns it with its velocity, given that of `base` and the oldest round that is not deleted.
+        """
+        draft = self._of(base.number) / f"{name}.result"
+        try:
+            with self._unless_deleted(base.number):
+                self.log(base.ledger["offset"], base.ledger["lines"])  # in case that its closer has died
+                oldest = self._delete(base.ledger["oldest"], base.number + 2 - KEPT)
+                own = [file for file in base.files if file.path.parent == self._of(base.number)]
+                made = following(_verified(own[1]) if own[1:] else {}, oldest)
+                draft.mkdir()
+                frozen = {file.path.name: file.nbytes for file in base.files if file.path.parent == self.run.frozen}
+                _write_result(draft, *made, frozen)
+                self._share(draft, *draft.iterdir())
+                if _rename_unless_there(draft, self._of(base.number + 1)):
+                    self.log(made[0].ledger["offset"], made[0].ledger["lines"])
+        finally:
+            shutil.rmtree(draft, ignore_errors=True)
+
+    def _delete(self, oldest: int, stop: int) -> int:
+        """Delete the rounds from `oldest` up to `stop`, each only if all earlier ones are gone. Return the next one."""
+        for number in range(oldest, stop):
+            with suppress(OSError):
+                (self._of(number) / MANIFEST).unlink()  # first: readers pass over a round without it
+            shutil.rmtree(self._of(number), ignore_errors=True)
+            if _exists(self._of(number)):  # a late member has just written there, or NFS keeps a file that is open
+                return number
+        return max(oldest, stop)
+
+    def log(self, offset: int, lines: str) -> None:
+        """Write `lines` at their `offset` in the metrics. To do so twice changes nothing, unlike an append."""
+        try:
+            with open(os.open(self.run.metrics, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o666), "wb") as file:
+                file.seek(offset)
+                file.write(lines.encode())
+        except OSError as error:
+            raise cannot_write(self.run.metrics, error) from None
+
+    def publish(self, path: Path, write: Callable[[Path], None]) -> None:
+        """Let `write` make a file of the run under another name, and rename it; unless that file is there."""
+        if not _exists(path):
+            write(draft := private_name(path))
+            self._share(draft)
+            draft.replace(path)
+
+    # A round
+
+    def knock(self, number: int, name: str, pace: float) -> None:
+        """Say that a member takes part in a round, and may need `pace` seconds to give its change."""
+        self.mark(number, f"{name}.{round(1000 * pace)}.here")
+
+    def mark(self, number: int, marker: str) -> bool:
+        """Make an empty file in a round. Return False if it was there, or if the round has been deleted."""
+        with self._unless_deleted(number), suppress(FileExistsError):
+            create(self._of(number) / marker).close()
+            return True
+        return False
+
+    def is_due(self, number: int) -> bool:
+        """Return whether some member has given its change to a round."""
+        return _exists(self._of(number) / DUE)
+
+    def give(self, number: int, name: str, arrays: Arrays, notes: Mapping[str, Any]) -> None:
+        """Write a member's change to a round."""
+        self.mark(number, DUE)  # first, so that all write at the same time
+        with self._unless_deleted(number):
+            _write(self._of(number), f"{name}.{{}}.change", {**arrays, "run": _packed(notes)}, self._share)
+
+    def presence(self, number: int) -> Presence:
+        """Return who has knocked in a round, and who has given a change."""
+        found = Presence({}, {})
+        with self._unless_deleted(number):
+            for file in sorted(os.listdir(self._of(number))):
+                if here := HERE.fullmatch(file):
+                    found.paces[here[1]] = max(found.paces.get(here[1], 0.0), int(here[2]) / 1000)
+                elif change := CHANGE.fullmatch(file):
+                    found.changes[change[1]] = self._of(number) / file
+        return found
+
+
+def is_joined(run: RunFolder) -> bool:
+    """Return whether a folder holds a run that jobs join."""
+    for path in run.saved.values():
+        with suppress(UsageError):
+            return bool(path.name.isdecimal() and read(path).origin.description.get(JOINED))
+    return False
+
+
+def refuse_joined(run: RunFolder) -> None:
+    """Raise `UsageError` if one job is to continue a run that jobs join."""
+    if is_joined(run):
+        raise UsageError(
+            f"{run.path} holds a run that jobs join, expected the run of one job; give it as {named('join')}, or as "
+            f"{named('init_weights')} of a new run"
+        )
+
+
+def open_change(path: Path) -> RankFile:
+    """Return the arrays of a change. Raise `UsageError` or `OSError` unless the file is as it was written."""
+    if not stat.S_ISREG((state := path.lstat()).st_mode):
+        raise Damaged(f"{path}: not a plain file")
+    file = RankFile(path, state.st_size, int(path.name.split(".")[1], 16))
+    file.verify()
+    return file
+
+
+def _verified(file: RankFile) -> dict[str, np.ndarray]:
+    file.verify()
+    return dict(file)
+
+
+def _exists(path: Path) -> bool:
+    """Return whether a file is there. To open its folder makes NFS ask the server, and not trust its cache."""
+    with suppress(OSError):
+        os.scandir(path.parent).close()
+    return os.path.lexists(path)
+
+
+def _packed(notes: Mapping[str, Any]) -> np.ndarray:
+    return np.frombuffer(json.dumps(notes).encode(), np.uint8)
+
+
+def _write_file(path: Path, content: Iterable[bytes | memoryview]) -> tuple[int, int]:
+    """Write a new file, and wait until the disk has it. Return its checksum and its bytes."""
+    checksum = 0
+    with create(path) as file:
+        for part in content:
+            checksum = zlib.crc32(part, checksum)
+            file.write(part)
+        file.flush()
+        os.fsync(file.fileno())
+        return checksum, file.tell()
+
+
+def _write(folder: Path, name: str, arrays: Arrays, share: Callable[[Path], None] | None = None) -> dict[str, int]:
+    """Write `arrays` into a file whose `name` gets their checksum in its braces. Return its bytes by its name."""
+    draft = private_name(folder / name.format(""))
+    try:
+        checksum, nbytes = _write_file(draft, file_content(arrays))
+        if share is not None:
+            share(draft)
+        return {draft.rename(folder / name.format(f"{checksum:08x}")).name: nbytes}
+    finally:
+        draft.unlink(missing_ok=True)
+
+
+def _write_result(folder: Path, result: Result, velocity: Arrays, frozen: Mapping[str, int]) -> None:
+    """Write a result into an empty `folder`, as a checkpoint that lists the `frozen` files."""
+    notes = _packed({**result.notes, LEDGER: result.ledger})
+    files = _write(folder, "0-{}.safetensors", {**result.arrays, "run": notes})
+    files |= _write(folder, "1-{}.safetensors", velocity) if velocity else {}
+    origin = result.origin._replace(schema=f"{zlib.crc32(result.schema):08x}" if result.schema else "")
+    content = {"format": FORMAT, **origin._asdict(), "samples": origin.samples and origin.samples._asdict()}
+    seal(folder, content | {"files": files, "frozen": dict(frozen)}, result.schema)
+
+
+def _rename_unless_there(draft: Path, path: Path) -> bool:
+    """Give a folder the name `path`. Return False if another one has it."""
+    try:
+        draft.rename(path)
+    except OSError as error:
+        if error.errno in (errno.ENOTEMPTY, errno.EEXIST) or _exists(path):  # NFS may repeat a call that has succeeded
+            return False
+        raise
+    return True

@@ -1,0 +1,168 @@
+"""Members of a joined run on one simulated clock, with faults at every call of the file system.
+
+Each member is a greenlet that runs the real protocol on real files. Its model has one number for each step that any
+member takes, and a step adds 1 to its own number. So the results show which steps have counted, and how often.
+"""
+
+import errno
+import heapq
+import io
+import itertools
+import os
+import random
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from unittest import mock
+
+import numpy as np
+from greenlet import GreenletExit, getcurrent, greenlet
+
+from mpitrain.engines.solo import SoloWorld
+from mpitrain.errors import UsageError
+from mpitrain.training.loop.joined import member
+from mpitrain.training.loop.joined.ledger import Ledger, Report, Terms
+from mpitrain.training.store.checkpoint import Origin
+from mpitrain.training.store.rounds import JOINED, Result, Rounds
+
+CALLS = "rename", "listdir", "unlink", "rmdir", "mkdir", "open", "scandir", "fsync"
+WRITES = "rename", "mkdir", "open", "fsync"
+NUMBERS, PATIENCE = 1024, 20_000
+
+
+class Job(greenlet):
+    """A member whose steps take `seconds`, and who sees listings that are up to `late` seconds old."""
+
+    def __init__(self, history, name, seconds, late=0.0, last=NUMBERS):
+        super().__init__(parent=history.main)
+        self.history, self.name, self.seconds, self.late, self.last = history, name, seconds, late, last
+        self.listings, self.is_killed, self.error, self.has_ended = {}, False, None, False
+        self.steps, self.calls, self.read = [], 0, []
+
+    def run(self):
+        history, rounds = self.history, Rounds(self.history.path)
+        try:
+            rounds.open()
+            if rounds.newest() is None:
+                ledger = replace(history.ledger, run=self.name).stored()
+                origin = Origin(0, 1, 1, {JOINED: True}, None)
+                rounds.found(Result(0, origin, b"", {"values/x": np.zeros(NUMBERS)}, ledger), {}, lambda run: None)
+            while (number := rounds.newest()) is None or (base := rounds.result(number)) is None:
+                history.sleep(1)
+            rounds.finish_founding()
+            about = Report("data", history.ledger.pool, 1, held_out=1)
+            self.has_ended = member.Member(SoloWorld(), rounds, self.name, about, self, base).take_part()
+        except UsageError as error:
+            self.error = error
+
+    @property
+    def wants_to_leave(self):
+        return len(self.steps) >= self.last
+
+    def take_step(self, ledger, samples, tickets):
+        self.history.sleep(self.seconds)
+        self.steps.append(len(self.history.tickets))
+        self.history.tickets.append(tickets[0])
+        self.x[self.steps[-1]] += 1
+        return 1, {"loss": 1.0}
+
+    def arrays(self):
+        return {"values/x": self.x.copy()}
+
+    def load(self, arrays, exactly):
+        self.x = arrays["values/x"].copy()
+
+    def evaluate(self, ledger):
+        return {"loss": 1.0}
+
+
+class History:
+    """A run of `samples` steps in a `path`. `fault(job, call)` is called before each call of the file system.
+
+    `results` has the number, the weights and the ledger of each result that has ever got a name.
+    """
+
+    def __init__(self, path, samples, every=4, fault=lambda job, call: None):
+        self.path, self.fault, self.main = path, fault, getcurrent()
+        self.ledger = Ledger("", Terms(every, 1.0, 0.0, 1, 0, 1), {"data": samples})
+        self.now, self.queue, self.order = 0.0, [], itertools.count()
+        self.jobs, self.results, self.tickets = [], [], []
+
+    def start(self, at, *arguments, **options):
+        self.jobs.append(job := Job(self, f"job{len(self.jobs)}", *arguments, **options))
+        heapq.heappush(self.queue, (at, next(self.order), job))
+        return job
+
+    def sleep(self, seconds):
+        heapq.heappush(self.queue, (self.now + seconds, next(self.order), getcurrent()))
+        self.main.switch()
+
+    def kill(self):
+        """End the job that runs now. Nothing that it does on its way out reaches a file."""
+        getcurrent().is_killed = True
+        raise GreenletExit
+
+    def _watched(self, name, real):
+        def call(*arguments, **options):
+            if not isinstance(job := getcurrent(), Job):
+                return real(*arguments, **options)
+            if job.is_killed:
+                raise GreenletExit
+            job.calls += 1
+            self.fault(job, name)
+            self.sleep(1e-4)
+            if name == "listdir":
+                if job.listings.get(path := str(arguments[0]), (-1,))[0] < self.now:
+                    job.listings[path] = self.now + job.late, real(path)
+                return job.listings[path][1]
+            found = None if name == "fsync" else real(*arguments, **options)
+            if name == "read":
+                job.read.append(Path(arguments[0]))
+            if name == "rename" and (place := Path(arguments[1]).name).replace("checkpoints", "0").isdecimal():
+                self.named.append(0 if place == "checkpoints" else int(place))
+                self.sleep(0)
+            return found
+
+        return call
+
+    def run(self):
+        """Let all jobs run until they end. Fail if one never does."""
+        self.named, clock = [], SimpleNamespace(monotonic=lambda: self.now, sleep=self.sleep)
+        with ExitStack() as patches:
+            patches.enter_context(mock.patch.object(member, "time", clock))
+            patches.enter_context(mock.patch.object(io, "open", self._watched("read", io.open)))
+            for name in CALLS:
+                patches.enter_context(mock.patch.object(os, name, self._watched(name, getattr(os, name))))
+            while self.queue:
+                self.now, _, job = heapq.heappop(self.queue)
+                assert self.now < PATIENCE, f"{job.name} hangs"
+                job.switch()
+                while self.named:
+                    result = Rounds(self.path).result(self.named.pop())
+                    self.results.append((result.number, result.arrays["values/x"], Ledger.of(result.ledger)))
+        return self
+
+
+def drawn_history(path, seed):
+    """Return a history with kills, freezes, full disks and late listings. Its last job has none of them."""
+    draw = random.Random(seed)
+    rate = draw.choice([0.003, 0.01, 0.03])
+
+    def fault(job, call):
+        if job is history.jobs[-1] or draw.random() > rate * (4 if call in ("rename", "mkdir", "rmdir") else 1) / 2:
+            return
+        kind = draw.choice(["kill", "full", "freeze", "freeze", "freeze", "freeze"])
+        if kind == "freeze":
+            history.sleep(draw.choice([0.5, 3, 10, 100]))
+        elif kind == "kill":
+            history.kill()
+        elif call in WRITES:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    history = History(path, 60, draw.choice([1, 4, 8]), fault)
+    for _ in range(draw.choice([2, 3, 5, 8])):
+        at, late = draw.choice([0, 0, draw.uniform(0, 20)]), draw.choice([0, 0, 0.5, 5, 60])
+        history.start(at, draw.choice([0.2, 0.3, 2]), late, last=draw.choice([NUMBERS, NUMBERS, 7]))
+    history.start(draw.choice([0, 30, 300]), 0.3)
+    return history.run()

@@ -1,0 +1,142 @@
+"""`--join`."""
+
+import json
+import signal
+
+import numpy as np
+import pytest
+from deadlines import LIMIT, wait_until
+
+JOIN = "--strategy", "local(every=4)", "--join", "common"
+
+
+def write_site(path, count, columns=("a", "b", "colour", "label"), flipped=False):
+    random = np.random.default_rng(count)
+    a, b = random.normal(size=(2, count))
+    cells = {
+        "a": [f"{one + 5:.6f}" for one in a],
+        "b": [f"{one:.6f}" for one in b],
+        "colour": random.choice(["red", "green", "blue"], count),
+        "label": np.where((a + b > 0) ^ flipped, "yes", "no"),
+    }
+    path.write_text("\n".join(map(",".join, [columns, *zip(*(cells[name] for name in columns), strict=True)])) + "\n")
+    return cells
+
+
+def metrics(folder):
+    text = (folder / "metrics.jsonl").read_text() if (folder / "metrics.jsonl").exists() else ""
+    return [json.loads(line) for line in text.splitlines() if line.endswith("}")]
+
+
+def test_a_member_reads_its_own_table_as_the_run_does_and_all_commands_read_the_folder(here, tmp_path):
+    write_site(tmp_path / "north.csv", 200)
+    cells = write_site(tmp_path / "south.csv", 900, ("label", "colour", "b", "a"))
+    assert here(*JOIN, "--data", "north.csv", "--target", "label", "--epochs", 6, "--steps", 4)[0] == 0
+    assert "open to --join, after 1 round" in here("runs", ".")[1]
+    assert here("eval", "common")[0] == 0
+    code, out, _ = here(*JOIN, "--data", "south.csv")
+    assert code == 0
+    assert "epoch 6/6" in out
+    assert float(here("eval", "common", "--data", "north.csv")[1].split("accuracy ")[1].split("%")[0]) > 90
+    assert here("predict", "common", "south.csv", "-o", "predicted.csv")[0] == 0
+    assert (
+        here("checkpoint", "verify", "common")[0]
+        == here("checkpoint", "export", "common", "-o", "w.safetensors")[0]
+        == 0
+    )
+    assert "finished" in here("runs", ".")[1]
+    assert here("report", "common", "-o", "report.html")[0] == 0
+    assert (tmp_path / "report.html").read_text().count("joins, with 1 rank") == 2
+    stored = b"".join(path.read_bytes() for path in (tmp_path / "common").rglob("*") if path.is_file())
+    assert not any(cell.encode() in stored for cell in cells["a"])
+
+
+def test_no_file_in_the_folder_is_run_as_code(here, tmp_path):
+    assert here(*JOIN, "--steps", 1)[0] == 0
+    (code := tmp_path / "common/mine.py").write_text("open('has run', 'w')")
+    config = tmp_path / "common/config.toml"
+    config.write_text(config.read_text().replace("local(every=4)", str(code)))
+    for command in (
+        (*JOIN, "--steps", 1),
+        ("eval", "common"),
+        ("checkpoint", "export", "common"),
+        ("report", "common"),
+    ):
+        assert here(*command)[0] == 0
+    assert here("--resume", "common")[::2] == (
+        2,
+        "mpitrain: common holds a run that jobs join, expected the run of one job; give it as --join, or as "
+        "--init-weights of a new run\n",
+    )
+    assert not (tmp_path / "has run").exists()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "words"),
+    [
+        (
+            ("--join", "common"),
+            "--join: jobs meet once in many steps, so expected --strategy diloco or --strategy local",
+        ),
+        ((*JOIN, "--folder", "other"), "--folder: expected none with --join"),
+        ((*JOIN, "--mesh", "pipeline=2", "--virtual", 2), "expected only data parallel ranks with --join"),
+        (("run", "--survive", *JOIN), "--survive: expected none with --join"),
+        (("submit", "--jobs", 2, "--dry-run"), "--jobs 2: expected 1 or more, with --join"),
+    ],
+)
+def test_what_cannot_join_is_refused_before_there_is_a_folder(here, tmp_path, arguments, words):
+    code, _, err = here(*arguments)
+    assert (code, err.count("\n")) == (2, 1)
+    assert words in err
+    assert not (tmp_path / "common").exists()
+
+
+def test_submit_makes_an_array_of_members(here):
+    script = here("submit", "--jobs", 8, "--dry-run", *JOIN)[1]
+    assert "#SBATCH --array=0-7\n" in script
+    assert "run=${1:-common}\n" in script
+    assert '--join "$run"' in script
+    assert "--resume" not in script
+
+
+def leave(*jobs):
+    for job in jobs:
+        job.send_signal(signal.SIGUSR1)
+    assert [job.communicate(timeout=LIMIT) and job.returncode for job in jobs] == [75] * len(jobs)
+
+
+@pytest.mark.thorough
+def test_real_jobs_come_and_go(launch, mpitrain, tmp_path):
+    """Jobs of 1 and 2 ranks begin at once. One is killed, one frozen for a while, and one warned."""
+    options = "--strategy", "diloco", "--join", "common", "--epochs", "100000", "--global-batch", "64"
+    killed, frozen, warned = (launch(0, "-m", "mpitrain", *options) for _ in range(3))
+    pair = launch(0, "-m", "mpitrain", "run", "-n", "2", *options)
+
+    def events(word):
+        return [line["event"].split()[0] for line in metrics(tmp_path / "common") if word in line.get("event", "")]
+
+    wait_until(lambda: len(set(events("joins"))) == 4)
+    killed.kill()
+    frozen.send_signal(signal.SIGSTOP)
+    leave(warned)
+    wait_until(lambda: metrics(tmp_path / "common")[-1].get("members") == 1 and len(set(events("is missing"))) >= 2)
+    frozen.send_signal(signal.SIGCONT)
+    wait_until(lambda: metrics(tmp_path / "common")[-1].get("members") == 2)
+    code, out, _ = mpitrain("eval", "common")
+    assert code == 0
+    assert float(out.split("accuracy ")[1].split("%")[0]) > 70
+    leave(frozen, pair)
+
+
+@pytest.mark.thorough
+def test_sites_count_by_their_samples(launch, mpitrain, tmp_path):
+    """Two small sites have the opposite labels of a large one. The pooled data follow the large one."""
+    for name, count in ("large", 3000), ("north", 60), ("south", 61):
+        write_site(tmp_path / f"{name}.csv", count, flipped=name != "large")
+    options = *JOIN, "--target", "label", "--epochs", "100000"
+    assert mpitrain(*options, "--data", "large.csv", "--steps", 1)[0] == 0
+    jobs = [launch(0, "-m", "mpitrain", *options, "--data", f"{name}.csv") for name in ("large", "north", "south")]
+    wait_until(lambda: sum(line.get("members") == 3 for line in metrics(tmp_path / "common")) > 50)
+    scores = [line["test_accuracy"] for line in metrics(tmp_path / "common") if "test_accuracy" in line]
+    leave(*jobs)
+    assert 0.85 < np.median(scores[-3:]) < 0.99  # the small sites' held-out samples count, too

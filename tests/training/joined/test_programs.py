@@ -1,0 +1,173 @@
+"""`fit(trainer, join=folder)`."""
+
+import json
+import os
+import stat
+
+import numpy as np
+import pytest
+
+import mpitrain
+from mpitrain import callbacks, models, nn, virtual
+from mpitrain.base.files.access import NOTED, note_source
+from mpitrain.data import Features
+from mpitrain.engines.solo import SoloWorld
+from mpitrain.errors import UsageError
+
+
+def points(count=96, seed=0, shift=0.0):
+    x = np.random.default_rng(seed).normal(size=(count + 32, 4)).astype(np.float32)
+    y = (x[:, 0] + x[:, 1] > 0).astype(np.int64)
+    return Features("points", 2, x[32:] + shift, y[32:], x[:32] + shift, y[:32])
+
+
+def network(width=6):
+    return nn.Sequential(nn.Linear(4, width), nn.BatchNorm(width), nn.ReLU(), nn.Linear(width, 2))
+
+
+def trainer(world=None, model=None, samples=None, strategy="local(every=4)", **options):
+    options = {"lr": 0.1, "global_batch": 16, "epochs": 3, "schedule": "cosine", **options}
+    model, samples = model or network(), samples or points()
+    return mpitrain.Trainer(world or SoloWorld(), model, models.CLASSES, samples, strategy=strategy, **options)
+
+
+def join(folder, world=None, callbacks=(), **options):
+    return mpitrain.fit(trainer(world, **options), join=folder, callbacks=callbacks, progress="none")
+
+
+def lines(folder, kind):
+    return [one for one in map(json.loads, (folder / "metrics.jsonl").read_text().splitlines()) if one["kind"] == kind]
+
+
+@pytest.mark.parametrize(
+    ("ranks", "options"),
+    [
+        (1, {}),
+        (2, {"freeze": "0.*"}),
+        (3, {"microbatches": 2}),
+        pytest.param(5, {"device": "emulated"}, marks=pytest.mark.thorough),
+        pytest.param(8, {}, marks=pytest.mark.thorough),
+    ],
+)
+def test_a_lone_member_of_local_trains_as_sync(tmp_path, ranks, options):
+    def program(world):
+        mpitrain.fit(trainer(world, strategy="sync", **options), tmp_path / "sync", progress="none")
+        return join(tmp_path / "joined", world, **options)
+
+    summary = virtual.run(program, ranks).results[0]
+    expected, found = (mpitrain.load(tmp_path / name, network()).predict(np.eye(4)) for name in ("sync", "joined"))
+    np.testing.assert_allclose(found, expected, atol=1e-4)
+    assert (summary["steps"], summary["member"]["rounds"]) == (18, 6)
+
+
+def test_if_all_are_gone_the_next_one_goes_on_with_other_samples_and_the_same_schedule(tmp_path):
+    rates, batches = [], []
+
+    class Notes(callbacks.Callback):
+        def after_step(self, run, done):
+            rates.append(done.lr)
+            batches.append(tuple(run.trainer.batches.dealt(done.step - 1, 0).samples))
+
+    for steps in (10, 22, None):
+        join(tmp_path, samples=points(960), epochs=1, steps=steps, callbacks=[Notes()])
+        assert (tmp_path / "summary.json").exists() == (steps is None)
+    np.testing.assert_allclose(rates, 0.05 * (1 + np.cos(np.pi * np.arange(60) / 60)), rtol=1e-6)
+    ticketed = [one for batch in (*batches[:10], *batches[15:32], *batches[37:52]) for one in batch]
+    assert len(set(ticketed)) == len(ticketed)  # in its first round, a newcomer draws at random
+    events = [line["event"].split(" ", 1)[1] for line in lines(tmp_path, "member")]
+    assert events[1::2] == ["leaves after 10 steps", "leaves after 22 steps", "leaves after 28 steps"]
+    assert set(events[::2]) == {"joins, with 1 rank and 960 samples"}
+    assert join(tmp_path, samples=points(960), epochs=1)["steps"] == 0
+
+
+def test_other_data_get_the_normalisation_of_the_run_and_lengthen_it(tmp_path):
+    first, other = points(), trainer(samples=points(160, seed=1, shift=0.5))
+    join(tmp_path, samples=first, steps=4)
+    mpitrain.fit(other, join=tmp_path, progress="none")
+    np.testing.assert_allclose(other.samples.statistics, first.statistics)
+    assert sum(line["samples"] for line in lines(tmp_path, "step")) == 3 * (96 + 160)
+    inputs = np.eye(4, dtype=np.float32)
+    np.testing.assert_allclose(mpitrain.load(tmp_path, network()).predict(inputs), other.predict(inputs), atol=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ({"model": network(7)}, "its members train with .*6.*, found .*7"),
+        ({"lr": 0.2}, "lr=0.1, found lr=0.2"),
+        ({"epochs": 4}, "epochs=3, found epochs=4"),
+        ({"strategy": "local(every=5)"}, "every=4 in the strategy, found every=5"),
+        ({"strategy": "diloco(every=4)"}, "outer_lr=1.0 in the strategy, found outer_lr=0.7"),
+        ({"optimiser": "adam"}, "SGD as the optimiser, found Adam"),
+        ({"replica_weights": "equal"}, "replica_weights='samples', found replica_weights='equal'"),
+        ({"strategy": "sync"}, "expected strategy='diloco' or strategy='local'"),
+        ({"strategy": "diloco(fragments=2)"}, r"diloco\(fragments=...\): expected none with join="),
+        ({"compress": "bf16"}, "compress='bf16': expected none with join="),
+        ({"average": 0.9}, "average=0.9: expected none with join="),
+        ({"callbacks": [callbacks.KeepBest()]}, "KeepBest: expected none with join="),
+    ],
+)
+def test_another_job_is_refused_by_the_difference(tmp_path, options, words):
+    join(tmp_path, steps=1)
+    before = sorted(tmp_path.rglob("*"))
+    with pytest.raises(UsageError, match=words):
+        join(tmp_path, **options)
+    assert sorted(tmp_path.rglob("*")) == before
+
+
+def test_members_may_differ_in_seed_and_batch_but_not_in_frozen_weights(tmp_path):
+    join(tmp_path / "all", steps=1)
+    assert join(tmp_path / "all", seed=1, global_batch=8)["test_accuracy"] > 0.8
+    join(tmp_path / "frozen", steps=1, freeze="0.*")
+    with pytest.raises(UsageError, match="certain frozen weights, found others"):
+        join(tmp_path / "frozen", seed=1, freeze="0.*")
+
+
+def test_the_two_kinds_of_runs_refuse_each_others_folders(tmp_path):
+    join(tmp_path / "joined", steps=1)
+    mpitrain.fit(trainer(steps=1), tmp_path / "alone", progress="none")
+    with pytest.raises(UsageError, match="holds the run of one job"):
+        join(tmp_path / "alone")
+    for where in ({"path": tmp_path / "joined"}, {"path": tmp_path / "branch", "start": tmp_path / "joined"}):
+        with pytest.raises(UsageError, match="holds a run that jobs join"):
+            mpitrain.fit(trainer(), **where)
+
+
+def test_a_damaged_result_is_named_with_the_way_on(tmp_path):
+    join(tmp_path, steps=6)
+    (file,) = tmp_path.glob("checkpoints/2/0-*")
+    file.write_bytes(file.read_bytes()[:-1])
+    with pytest.raises(UsageError, match=r"damaged.*remove .*checkpoints/2 to go on"):
+        join(tmp_path)
+    for path in file.parent.iterdir():
+        path.unlink()
+    file.parent.rmdir()
+    assert join(tmp_path)["test_accuracy"] > 0.8
+
+
+@pytest.fixture
+def private_data(tmp_path):
+    noted, umask = set(NOTED), os.umask(0o022)
+    (data := tmp_path / "data").touch(0o600)
+    note_source(data)
+    yield
+    NOTED.intersection_update(noted)
+    os.umask(umask)
+
+
+def test_a_folder_is_closed_to_those_who_cannot_read_a_members_data(tmp_path, private_data):
+    (tmp_path / "old").mkdir(0o755)
+    for name in ("new", "old"):
+        join(tmp_path / name, steps=1)
+        assert stat.S_IMODE((tmp_path / name).stat().st_mode) == 0o700
+
+
+def test_a_group_can_use_and_remove_all_files_of_its_folder(tmp_path, private_data):
+    (folder := tmp_path / "group").mkdir()
+    folder.chmod(0o2775)
+    with pytest.raises(UsageError, match="chmod o-rwx"):
+        join(folder)
+    folder.chmod(0o2770)
+    join(folder, freeze="0.*")
+    for path in (one for one in folder.rglob("*") if one.stat().st_size or one.is_dir()):
+        assert path.stat().st_mode & 0o070 == (0o070 if path.is_dir() else 0o060), path

@@ -1,0 +1,108 @@
+"""The protocol of a joined run, on a simulated clock."""
+
+import json
+from collections import Counter
+from itertools import pairwise
+
+import numpy as np
+import pytest
+
+from joined_histories import History, drawn_history
+
+
+def check(history):
+    """Each round has one result, each step counts at most once, and the run ends."""
+    assert [number for number, _, _ in history.results] == list(range(len(history.results)))
+    counted = np.zeros(len(history.results[0][1]), int)
+    for (_, before, earlier), (_, after, ledger) in pairwise(history.results):
+        counted += after != before
+        assert (after != before).sum() == ledger.samples - earlier.samples
+    assert counted.max() == 1
+    assert len(set(history.tickets)) == len(history.tickets)
+    assert history.jobs[-1].has_ended
+    assert ledger.samples >= ledger.total
+    assert all("No space left" in str(job.error) for job in history.jobs if job.error)
+    lines = [json.loads(line) for line in (history.path / "metrics.jsonl").read_text().splitlines()]
+    assert sum(line["samples"] for line in lines if line["kind"] == "step") == ledger.samples
+    return counted
+
+
+@pytest.mark.parametrize(
+    "seeds", [range(5), *(pytest.param(range(at, at + 39), marks=pytest.mark.thorough) for at in range(5, 200, 39))]
+)
+def test_no_history_of_faults_has_two_results_of_a_round_or_counts_a_step_twice_or_hangs(tmp_path, seeds):
+    for seed in seeds:
+        check(drawn_history(tmp_path / str(seed), seed))
+
+
+@pytest.mark.parametrize("every", [pytest.param(1, marks=pytest.mark.thorough), 29])
+@pytest.mark.parametrize("kind", ["kill", "freeze"])
+def test_a_closer_that_stops_at_any_call_changes_no_result(tmp_path, kind, every):
+    """It wakes when the round that it was closing, and the next ones, have been deleted."""
+    for at in range(1, 150, every):
+
+        def fault(job, call, at=at):
+            if job is history.jobs[0] and job.calls == at:  # noqa: B023
+                history.kill() if kind == "kill" else history.sleep(100)  # noqa: B023
+
+        history = History(tmp_path / str(at), 12, every=1, fault=fault)
+        history.start(0, 0.2)
+        history.start(2, 0.2)
+        check(history.run())
+
+
+def steps_in_rounds(history, job):
+    return [int((after != before)[job.steps].sum()) for (_, before, _), (_, after, _) in pairwise(history.results)]
+
+
+def test_a_slow_member_gives_fewer_steps_and_counts_by_them(tmp_path):
+    history = History(tmp_path, 120, every=20)
+    fast, slow = history.start(0, 0.1), history.start(0.01, 0.45)
+    check(history.run())
+    (_, before, _), (_, after, _) = history.results[1:3]
+    given = [steps_in_rounds(history, job)[1] for job in (fast, slow)]
+    assert given[0] == 20
+    assert given[1] in (4, 5)
+    for job, steps in zip((fast, slow), given, strict=True):
+        assert (after - before)[job.steps].max() == pytest.approx(steps / sum(given))
+
+
+def test_a_newcomer_is_in_the_next_round(tmp_path):
+    history = History(tmp_path, 120, every=20)
+    _, newcomer = history.start(0, 0.1), history.start(3, 0.1)
+    check(history.run())
+    assert [steps > 0 for steps in steps_in_rounds(history, newcomer)[:3]] == [False, True, True]
+
+
+@pytest.mark.parametrize("members", [2, 3, 5, 8])
+def test_a_dead_member_costs_one_deadline_and_only_its_own_round(tmp_path, members):
+    history = History(tmp_path, 100 * members, 20)
+    history.fault = lambda job, call: history.kill() if job is history.jobs[0] and history.now > 3 else None
+    for _ in range(members):
+        history.start(0, 0.1)
+    counted = check(history.run())
+    seconds = np.diff([ledger.seconds for _, _, ledger in history.results])
+    assert (seconds > 2.2).sum() == 1
+    assert seconds.max() < 2 + 1 + 3 * 0.1 + 0.2  # a round, and a deadline of a second and three steps
+    for job in history.jobs[1:]:
+        assert counted[job.steps[:-5]].all()  # the last few were taken while it waited for the end
+
+
+@pytest.mark.parametrize("members", [4, pytest.param(32, marks=pytest.mark.thorough)])
+def test_only_one_member_reads_the_changes_of_a_round(tmp_path, members):
+    history = History(tmp_path, 20 * members, every=4)
+    for number in range(members):
+        history.start(number / 100, 0.3)
+    check(history.run())
+    changes = [path for job in history.jobs for path in job.read if path.suffix == ".change"]
+    assert len(changes) == len(set(changes)) >= 4 * members
+    for job in history.jobs:
+        weights = Counter(path for path in job.read if path.name.startswith("0-"))
+        assert max(weights.values()) <= 2  # for its header, and for its numbers
+
+
+def test_old_rounds_are_deleted(tmp_path):
+    history = History(tmp_path, 40)
+    history.start(0, 0.1)
+    check(history.run())
+    assert sorted(int(path.name) for path in (tmp_path / "checkpoints").iterdir()) == [9, 10, 11]
