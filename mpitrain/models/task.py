@@ -141,6 +141,11 @@ def balanced_weights(samples: Samples, ignored: int = IGNORED) -> np.ndarray:
     Raises:
         UsageError: The targets are not classes, or the samples are a `Stream`.
     """
+    return weights_for_counts(count_labels(samples, ignored))
+
+
+def count_labels(samples: Samples, ignored: int = IGNORED) -> np.ndarray:
+    """Return how many labels to train on each class has. Raise `UsageError` as `balanced_weights` does."""
     name, classes = getattr(samples, "name", type(samples).__name__), getattr(samples, "classes", 0)
     if not hasattr(samples, "batch"):
         raise UsageError(f"{name}: expected Samples, whose labels can be counted; for a Stream, give weights yourself")
@@ -155,6 +160,11 @@ def balanced_weights(samples: Samples, ignored: int = IGNORED) -> np.ndarray:
         new = np.bincount(labels.astype(np.int64), minlength=len(counts))
         new[: len(counts)] += counts
         counts = new
+    return counts
+
+
+def weights_for_counts(counts: np.ndarray) -> np.ndarray:
+    """Return the balanced weights of classes that have so many labels."""
     even = counts.sum() / max(1, np.count_nonzero(counts))
     return np.where(counts > 0, even / np.maximum(counts, 1), 1.0)
 

@@ -209,15 +209,17 @@ def _within(box: Box, outer: Box) -> Box:
 
 
 class Mean(LazyArray):
-    """The mean of some `arrays` of one shape."""
+    """The mean of some `arrays` of one shape. Their `weights`, if given, have a mean of 1."""
 
-    def __init__(self, arrays: Sequence[LazyArray]):
+    def __init__(self, arrays: Sequence[LazyArray], weights: np.ndarray | None = None):
+        self._weights: list[float] = [1] * len(arrays) if weights is None else weights.tolist()
         self.shape, self.dtype, self._arrays = arrays[0].shape, np.result_type(arrays[0].dtype, np.float32), arrays
 
     def read(self, box: Box) -> np.ndarray:
         total = self._arrays[0].read(box).astype(self.dtype)
-        for array in self._arrays[1:]:
-            total += array.read(box)
+        total *= self._weights[0]
+        for array, weight in zip(self._arrays[1:], self._weights[1:], strict=True):
+            total += array.read(box) if weight == 1 else weight * array.read(box)
         total /= len(self._arrays)
         return total
 

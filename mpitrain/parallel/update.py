@@ -130,6 +130,7 @@ class Update:
         self.loss_scale = LossScale() if scaled else None
         self.skipped = 0
         self.norm: float | None = None  # of the last gradient
+        self.has_refused = False  # the last gradient, since it was not finite
         self.copies: Copies | None = None  # whose gradients may differ after the exchange; a trainer sets it
 
     def _tried(self, optimiser: Callable[..., Optimiser], decays: str) -> SeededSteps | None:
@@ -291,7 +292,14 @@ class Update:
             finite = bool(self.world.allreduce(np.array([int(finite)]), "min")[0])
             self.loss_scale = self.loss_scale.after(finite)
             self.skipped += not finite
+        self.has_refused = not finite
         return clipped if finite else None
+
+    def rest(self) -> None:
+        """Let a step pass without gradients. Only the moving average moves."""
+        self.norm = None
+        if self.average is not None:
+            self.average.update()
 
     def move(self, gradients: Array, lr: float, scale: float | Array) -> None:
         """Take a step of the optimiser down `scale` times the gradients, and update the moving average."""

@@ -49,6 +49,7 @@ RECIPES = {
     "hybrid": Recipe(4, 20, f"{MLP} --mesh data=2,shard=2 --strategy diloco(every=3)"),
     "gossip": Recipe(3, 20, f"{MLP} --strategy sgp"),
     "unequal": Recipe(3, 13, f"{WAV} --epochs 3 --strategy gossip --non-iid dirichlet(0.5)"),
+    "fedavg": Recipe(3, 13, f"{WAV} --epochs 3 --strategy local(every=4,share=0.7) --non-iid dirichlet(0.5)"),
     "pretraining": Recipe(3, 20, f"{GPT} --strategy gossip --lr 0.01 --min-lr 0.001 --betas 0.9 0.95"),
     "tracking": Recipe(3, 13, f"{TINY} --strategy tracking --topology star"),
     "relaysum": Recipe(3, 13, f"{TINY} --strategy relaysum"),

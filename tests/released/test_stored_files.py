@@ -63,6 +63,7 @@ ONE_OF_EACH_FORMAT = [
     "format16/runs/fit_kept_state",
     "format17/runs/fit_history",
     "format18/runs/pretraining",
+    "format19/runs/fedavg",
 ]
 """The runs that `make test` also resumes: those of the command line on virtual ranks, and programs on real ones."""
 OF_PROGRAMS = [run for run in ONE_OF_EACH_FORMAT if RUNS[run]["made_by"].endswith(".py")]

@@ -60,6 +60,7 @@ OPTIONS = {
     "strategy": STRATEGIES,
     "topology": (None, "chain", "exponential", "base(1)", "star", "random_matching"),
     "non_iid": (None, "dirichlet(1)"),
+    "replica_weights": (None, "equal"),
     "compress": (None, "bf16", "fp16", "topk(share=0.2)", "qsgd", "sign", "powersgd(rank=2)"),
     "algorithm": (None, "ring"),
     "optimiser": tuple(optim.OPTIMISERS),
@@ -129,6 +130,7 @@ def keywords(run):
         "graphs",
         "topology",
         "non_iid",
+        "replica_weights",
     )
     return {name: run[name] for name in same} | {
         "mesh": ",".join(f"{side}={run[side]}" for side in SIDES),

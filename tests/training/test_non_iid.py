@@ -107,7 +107,7 @@ def weights_after(folder, ranks, **options):
 
 
 @slow
-@pytest.mark.parametrize("strategy", ["sync", "local(every=2)"])
+@pytest.mark.parametrize("strategy", ["sync", "local(every=2)", "local(every=2, share=0.7)"])
 @pytest.mark.parametrize(
     ("ranks", "options"),
     [

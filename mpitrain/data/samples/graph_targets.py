@@ -78,7 +78,7 @@ def with_weights(targets: np.ndarray, totals: np.ndarray) -> np.ndarray:
     """Return named targets with their weights. `totals` are the sums of `count_named_rows` over the global batch."""
     targets = targets.copy()
     for key, rows in zip(targets.dtype.names or (), totals[1:], strict=True):
-        targets[key]["weight"] = totals[0] / max(rows, 1)
+        targets[key]["weight"] = totals[0] / (rows or 1)
     return targets
 
 

@@ -56,6 +56,7 @@ class CorrectingGossip(Gossip):
 
     def track_gradients(self) -> None:
         """Make the vectors `offset` and `gradient_sum`, and let checkpoints keep them."""
+        self.weighs = "gradients"  # all ranks follow their mean, whatever their rates are
         self.offset, self.gradient_sum = self.zeros(), self.zeros()
         self.kept += ("offset", "gradient_sum")
         self.keep_running_sums(self.gradient_sum)

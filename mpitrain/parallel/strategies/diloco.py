@@ -89,6 +89,7 @@ class DiLoCo(FromStart):
         self.fragments = fragments_of(layout, count)
         self._gossip = outer_graph(graph, world.size, algorithm) if graph else None
         if self._gossip is None:
+            self.weighs = "exchange"
             self._plans_of = [
                 [world.plan("allreduce", self.message[span], op="mean", algorithm=algorithm) for span in spans]
                 for spans in self.fragments
@@ -141,6 +142,7 @@ class DiLoCo(FromStart):
         for span in self.fragments[fragment]:
             self.sent[span] = self.masters[span]
             self.message[span] = self.start[span] - self.sent[span]
+            self._weigh(self.message[span])
             if self._gossip is not None:
                 self._pulls.append(self._pull * self.start[span])
                 self.message[span] -= self._pulls[-1]

@@ -7,6 +7,10 @@ together.
 
 What is evaluated and saved for use is the mean of all models. Then each rank continues with its own, so that to look at
 them changes nothing.
+
+Replicas with samples of their own count by how many they have. Adam would cancel a factor on the gradients. So a
+strategy either takes a weighted mean, or each replica gets a learning rate in proportion to its weight. Then the plain
+mean of the models moves by the weighted mean of their steps.
 """
 
 import math
@@ -29,6 +33,9 @@ from mpitrain.parallel.strategies.strategy import Exchanged, Strategy
 from mpitrain.parallel.update import Update
 from mpitrain.world import Event, World
 
+MOST_RATE = 2.0
+"""The highest factor on a replica's learning rate. If a weight is higher, the rates of all replicas are lowered."""
+
 
 class OwnModels(Strategy):
     """The base class of strategies in which each replica trains a model of its own, such as local SGD and gossip.
@@ -47,12 +54,14 @@ class OwnModels(Strategy):
 
     alike = False
     of_own_samples = True
+    weighs = "rate"
     kept: tuple[str, ...] = ()
     """Attributes that are always saved, arrays and numbers. Another number of replicas resumes with their mean."""
     outlives: tuple[str, ...] = ()
     """The kinds of faults of virtual ranks after which it goes on: any of "lose", "crash" and "cut". Name them only if
     `learn` communicates by gossips alone."""
     _most_lost = 1.0  # the share of lost messages up to which it learns well
+    _rate_of_all = 1.0  # see `MOST_RATE`
     _mean: tuple[int, np.ndarray] | None = None  # a checksum of the masters at the last `join`, and its result
 
     def __init__(
@@ -75,8 +84,25 @@ class OwnModels(Strategy):
     def begin(self, step: int) -> None:
         self.number, self._mean = step, None
 
+    def _weigh(self, vector: Array) -> None:
+        """Multiply a vector by this replica's weight, if the strategy takes weighted means."""
+        if self.weighs == "exchange" and (weight := self.replica_weight) != 1:
+            vector *= weight
+
+    def _count_by(self, weights: np.ndarray | None) -> None:
+        super()._count_by(weights)
+        self._rate_of_all = 1.0 if weights is None else min(1.0, MOST_RATE / float(weights.max()))
+
+    def _rate_factor(self) -> float:
+        """Return the factor on this replica's learning rate."""
+        if self.weighs == "rate":
+            return min(MOST_RATE, self.replica_weight * self._rate_of_all)
+        return self._rate_of_all if self.weighs == "gradients" and self.of_own_samples else 1.0
+
     def step(self, lr: float) -> tuple[Exchanged, bool]:
         loss_sum, score_sum = map(float, self.sums)
+        if self._sample_weights is not None:
+            lr = lr * self._rate_factor()
         with nullcontext() if is_ours(type(self)) else self._watched():
             moved = math.isfinite(loss_sum) and self.learn(lr)
         if moved is None:
@@ -92,8 +118,11 @@ class OwnModels(Strategy):
             lr: The learning rate of this step.
 
         Returns:
-            True, or False if the model was not updated because its gradients are not finite.
+            True, or False if the model was not updated: the replica sits out, or its gradients are not finite.
         """
+        if self.sits_out:
+            self.update.rest()
+            return False
         return self.update.apply(self.gradients, lr)
 
     @contextmanager
@@ -141,6 +170,7 @@ class OwnModels(Strategy):
             assert self._mean is not None
             assign(self.masters, self._mean[1])
             return
+        self._weigh(self.masters)
         self.world.allreduce(self.masters, "mean", algorithm="direct")  # in rank order: the same bits on each engine
         self._mean = own, np.array(to_host(self.masters))
 

@@ -26,6 +26,7 @@ class TrimmedMean(Strategy):
     """
 
     of_own_samples = True
+    weighs = "never"  # a faulty replica could claim any number of samples
     algorithms, why = "alltoall + allgather", "each rank compares a part"
 
     def __init__(

@@ -50,6 +50,7 @@ class ParameterServer(OwnModels):
     """
 
     own_pace = True
+    weighs = "exchange"
     _keeps_writes = False
     _shares_optimiser = True
     _more_vectors = 2
@@ -73,6 +74,7 @@ class ParameterServer(OwnModels):
         self.staleness = staleness
         if staleness < 1:  # all gradients of a step are parts of one, as those of `sync` are
             self.own_pace = self.of_own_samples = False
+            self.weighs = "gradients"
             self.why = "all ranks wait for each step"
         servers = min(servers, world.size) if self.update.is_elementwise else 1
         parts = [share(layout.count, rank, servers) for rank in range(servers)]
@@ -84,7 +86,7 @@ class ParameterServer(OwnModels):
 
     def learn(self, lr: float) -> bool:
         weight = self._targets if self.of_own_samples else 1 / self.world.size
-        factor = (self._targets if self.of_own_samples else 1) / self.update.scale
+        factor = (self._targets * self.replica_weight if self.of_own_samples else 1) / self.update.scale
         clipped = self.update.measure(self.gradients)
         gradients, header = widened(self.gradients), (math.nan if clipped is None else factor, weight, lr)
         servers = [(self.world.rank + 1 + away) % len(self.parts) for away in range(len(self.parts))]

@@ -75,6 +75,8 @@ class SparseLoCo(FromStart):
             self._graph, self.collectives = found.name, ("gossip",)
             self.lead, self.kept = np.zeros_like(self.masters), (*self.kept, "lead", "has_moved")
             share /= self._merge_rounds(found)
+        else:
+            self.weighs = "exchange"
         self.compressor = compressor_for(partial(ChunkedTopK, share=share), layout, world.rank)
 
     def _merge_rounds(self, graph: Algorithm) -> float:
@@ -107,7 +109,9 @@ class SparseLoCo(FromStart):
         if self._has_mixed and self.layout.size:  # on some stages nothing learns
             with self.exchanging():
                 self.error *= self.momentum
-                self.error += self.start - self.masters
+                self.masters -= self.start
+                self._weigh(self.masters)
+                self.error -= self.masters
                 if self._graph:
                     self._mix_starts()
                 else:

@@ -98,6 +98,11 @@ class Strategy(NativeArguments):
     elementwise = False
     """Set this in a custom strategy that treats each element of its vectors alone: no norm, shape or test of them
     decides anything. Only then it runs on a mesh with `shard`, where its layout and its vectors are one shard."""
+    weighs = "gradients"
+    """How replicas count by their samples, if each has its own: by a factor on their "gradients" or on their learning
+    "rate"; in the "exchange", where the strategy applies `replica_weight` itself; or "never"."""
+    sits_out = False
+    """If `begin` of an `OwnModels` sets this, the replica has no forward, backward and update in that step."""
 
     values: Array
     gradients: Array
@@ -112,6 +117,8 @@ class Strategy(NativeArguments):
     """The compressor and its error feedback, if the strategy compresses what it sends."""
     overlapped = 0.0
     """The seconds for which it has exchanged during the passes of this step so far."""
+    _sample_weights: np.ndarray | None = None  # of all replicas, with a mean of 1; None if they count equally
+    _pace = 1.0  # with `own_pace`: the steps of the run for each one that this rank has taken
     _more_vectors = 0  # like the masters, that it keeps besides those of the update and of compression
     _has_mixed = True  # the last step may have taken something from other replicas
     _keeps_writes = True  # the next step begins with the masters as they are now
@@ -120,6 +127,7 @@ class Strategy(NativeArguments):
     _shares_optimiser = False  # there is one state of the optimiser, although replicas are not `alike`
     _targets = 1.0  # with `own_pace`: over how many targets this step's gradients are the mean
     _mixes_statistics = False  # it has `carry_statistics`, for batch norm
+    _averages_statistics = False  # the replicas are to take the mean of their running statistics after this step
     _loss: float | None = None  # unless None, it is set before each `step`: the loss that has these gradients
     _averaged = False  # the masters and their moving average have changed places
     _attributes: CustomAttributes | None = None  # the state that a program's subclass keeps without declaring it
@@ -159,6 +167,21 @@ class Strategy(NativeArguments):
     def _between_replicas(self) -> "Strategy":
         """The strategy by which replicas learn from each other: this one, unless it only joins two others."""
         return self
+
+    def _count_by(self, weights: np.ndarray | None) -> None:
+        """Let the replicas count by these `weights` of their samples, or equally."""
+        self._sample_weights = weights
+
+    @property
+    def _replica_weights(self) -> np.ndarray | None:
+        """How much each replica counts at present, with a mean of 1; None if they count equally."""
+        return self._sample_weights
+
+    @property
+    def replica_weight(self) -> float:
+        """How much this replica counts, if it has a model of its own: its samples, divided by the mean of all."""
+        weights = self._replica_weights
+        return 1.0 if weights is None else float(weights[self.world.rank]) * self._pace
 
     def _watch_attributes(self) -> None:
         """Look from now on for state in the attributes that a program's code has set, or will set."""

@@ -82,13 +82,15 @@ class SweepFolder:
             options = _texts(content["options"])
             if content["format"] == 1 and "lr" in options | vary:
                 options["scale-lr"] = "true"
+            if content["format"] == 1 and "non-iid" in options | vary:
+                options["replica-weights"] = "equal"
             return SweepRecord(options, vary, trials)
 
-    def scales_rates(self) -> bool:
-        """Return whether a sweep has begun here with --scale-lr. `check_takes` reports a record that is damaged."""
+    def first_options(self) -> Mapping[str, str]:
+        """Return the options with which a sweep has begun here, if any. `check_takes` reports a damaged record."""
         with suppress(UsageError):
-            return "scale-lr" in self.read().options
-        return False
+            return self.read().options
+        return {}
 
     def write(self, record: SweepRecord) -> None:
         write_whole(self.record, [json.dumps({"format": FORMAT} | record._asdict(), indent=2).encode(), b"\n"])

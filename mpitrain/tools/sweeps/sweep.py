@@ -55,8 +55,10 @@ class Sweep:
         if ranks < 1:
             raise UsageError(f"--ranks-per-trial {ranks}: expected 1 or more")
         varied = [axis.field for axis in axes]
-        if SweepFolder(folder).scales_rates():
+        first = SweepFolder(folder).first_options()
+        if "scale-lr" in first:
             options = replace(options, scale_lr=True)
+        options = replace(options, replica_weights=options.replica_weights or first.get("replica-weights"))
         if "batch" in varied:  # else all trials would have the same
             options = replace(options, global_batch=None)
         chosen, trials = named(axes, combinations(axes, drawn, options.seed)), list[Trial]()

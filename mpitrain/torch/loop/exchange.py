@@ -58,6 +58,9 @@ class UsersUpdate:
             self.applied.append((gradients, lr))
         return True
 
+    def rest(self) -> None:
+        """Do nothing for a rank that sits out: it gets its earlier parameters back."""
+
     def are_finite(self, gradients: np.ndarray) -> bool:
         return bool(np.isfinite(gradients).all())
 

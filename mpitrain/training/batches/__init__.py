@@ -137,10 +137,14 @@ class Dealt(NamedTuple):
 
 
 class Totals(NamedTuple):
-    """The number of samples in a step, and the number of their targets that count."""
+    """The number of samples in a step, and the number of their targets that count.
+
+    `weight` is how much each sample of this replica counts. Over several replicas, `targets` is a weighted sum.
+    """
 
     samples: int
     targets: float
+    weight: float = 1.0
 
 
 class Dealing:
@@ -183,6 +187,8 @@ class Batches:
     reshuffles = True  # else all epochs have the order of the first
     tickets: Mapping[int, int] = {}  # of a member of a joined run: which batch of the common order a step takes
     deal: tuple[int, ...] = ()  # if replicas have their own samples: the number of replicas, and a checksum
+    common_name = ""  # of the run's data, if the ranks' samples may have different names
+    replica_weights: np.ndarray | None = None  # with a mean of 1, if such replicas count by their samples
 
     def __init__(
         self,
@@ -240,10 +246,14 @@ class Batches:
             clock = None if self._runs_program else world.now  # a program has asked for the thread
             self._ahead = Prefetch(world.background, self._read, self.last * microbatches, clock, world.size)
 
+    @property
+    def total(self) -> int:
+        """The number of samples to train on, of all replicas."""
+        return int(self.samples.count)
+
     def _sizes(self, global_batch: int) -> tuple[int, int]:
         """Return the number of samples in a step, and the number of steps in an epoch."""
-        count = int(self.samples.count)
-        return min(global_batch, count), math.ceil(count / global_batch)
+        return min(global_batch, self.total), math.ceil(self.total / global_batch)
 
     def _begins_with_masks(self) -> bool:
         count, at_once = min(8, self.samples.test_count), samples_at_once(8, self.pixels)
@@ -338,29 +348,34 @@ class Batches:
 
     def totals(self, step: int, of_replica: bool) -> Totals:
         """Count the samples and targets of a step that has begun: of all ranks, or of this replica. Collective."""
+        weight = 1 if of_replica else self.sample_weight(step)
         if self.fixed:
             assert self.predictions is not None
             samples = self.own(step) if of_replica else self.count(step)
-            return Totals(samples, samples * self.predictions)
+            return Totals(samples, samples * self.predictions, weight)
         sharing = self.mesh[(*(OWN_SAMPLES[1:] if of_replica else OWN_SAMPLES), "space")]
         if is_named(self._of_step[0].targets):
-            return self._totals_of_graphs(sharing)
+            return self._totals_of_graphs(sharing, weight)
         count: float = sum(map(count_samples, self._of_step))
-        targets = float(sum(self.own_targets(one, self.predictions) for one in self._of_step))
+        targets = weight * float(sum(self.own_targets(one, self.predictions) for one in self._of_step))
         if sharing.size > 1:
             count, targets = sharing.allreduce(np.array([count, targets])).tolist()
-        return Totals(round(count) // self.mesh.sides["space"], targets)
+        return Totals(round(count) // self.mesh.sides["space"], targets, weight)
 
-    def _totals_of_graphs(self, together: World) -> Totals:
+    def _totals_of_graphs(self, together: World, weight: float) -> Totals:
         """Count graphs with named targets, and their rows. A step's first count weights its gradient."""
-        totals = together.allreduce(np.sum([count_named_rows(one.targets) for one in self._of_step], axis=0))
+        totals = together.allreduce(weight * np.sum([count_named_rows(one.targets) for one in self._of_step], axis=0))
         if self._named_rows is None:
             self._named_rows = totals
-        return Totals(int(totals[0]), int(totals[0]))
+        return Totals(round(totals[0]), round(totals[0]), weight)
+
+    def sample_weight(self, step: int) -> float:
+        """Return how much each sample of this replica counts in a step's global batch. Their mean is 1."""
+        return 1
 
     def count(self, step: int) -> int:
         """Return the number of samples in a step, over all ranks. The last step of an epoch may have fewer."""
-        return min(self.global_batch, int(self.samples.count) - self._place_of(step)[1] * self.global_batch)
+        return min(self.global_batch, self.total - self._place_of(step)[1] * self.global_batch)
 
     def _place_of(self, step: int) -> tuple[int, int]:
         """Return the epoch whose order a step follows, and the number of its batch in that order."""

@@ -19,14 +19,21 @@ from mpitrain.errors import UsageError
 from mpitrain.nn.program_state import Generators, reachable
 from mpitrain.nn.state_encoding import generator_state
 from mpitrain.ops.tape.traced import flattened
-from mpitrain.parallel.mesh import Mesh
+from mpitrain.parallel.mesh import INSIDE, Mesh
 from mpitrain.parallel.space.reading import SlabSamples
 from mpitrain.training.batches import HELD_OUT, name_of
-from mpitrain.training.description.options import Options
+from mpitrain.training.description.options import OWN, Options
 from mpitrain.world import World
 
 LARGE_FIELD = 1 << 18
 """A sample whose inputs have more values than this counts as a large field."""
+
+OTHER_SAMPLES = (
+    "samples than rank 0, expected the same arrays on all ranks; if they are drawn or shuffled, give the generator a "
+    "seed; if each replica has its own, add non_iid='own'"
+)
+OTHER_HELD_OUT = "held-out samples than rank 0, expected the same on all ranks, with one normalisation"
+OTHERS_IN_REPLICA = 'samples than the first rank of the same replica, expected the same; choose them by mesh.at["data"]'
 
 
 def _stated(targets: np.ndarray) -> np.ndarray:
@@ -68,6 +75,7 @@ def known_by(world: World, samples: Any, mesh: Mesh | None, options: Options) ->
 
     With different data, one rank would train on samples that another holds out. Held-out samples are normalised by all
     training samples, so their sums reflect both sets. The space ranks of a `mesh` each read only their slab of files.
+    If each replica has its own samples to train on, these are compared only within it.
     """
     sums, generators = [], _generators_of(samples)
     slab = SlabSamples.of(samples, mesh) if mesh is not None and getattr(samples, "streamed", False) else None
@@ -89,15 +97,19 @@ def known_by(world: World, samples: Any, mesh: Mesh | None, options: Options) ->
     if isinstance(samples, Labelled) and not samples.streamed:  # rows in another order have the same statistics
         with _seeded(options, generators):
             first = _sums(samples.batch(np.arange(min(16, samples.count))), name_of(samples), by_place=True)
-    shown = np.array([*own, *first])
-    differs = not np.allclose(shown, world.bcast(shown.copy(), algorithm=TREE), rtol=1e-4, equal_nan=True)
-    if first_rank(world, differs) is not None:
-        others = np.flatnonzero(rows(world, np.array([int(differs)]))).tolist()
-        raise UsageError(
-            f"{name_of(samples)}: {numbered(others)} {'has' if len(others) == 1 else 'have'} other samples than rank "
-            f"0, expected the same arrays on all ranks; if they are drawn or shuffled, give the generator a seed",
-            agreed=True,
-        )
+
+    def compare(ranks: World, shown: np.ndarray, fault: str) -> None:
+        differs = not np.allclose(shown, ranks.bcast(shown.copy(), algorithm=TREE), rtol=1e-4, equal_nan=True)
+        if first_rank(world, differs) is not None:
+            others = np.flatnonzero(rows(world, np.array([int(differs)]))).tolist()
+            who = f"{numbered(others)} {'has' if len(others) == 1 else 'have'}"
+            raise UsageError(f"{name_of(samples)}: {who} other {fault}", agreed=True)
+
+    if options.non_iid != OWN:
+        compare(world, np.array([*own, *first]), OTHER_SAMPLES)
+    elif mesh is not None:
+        compare(world, np.array([samples.test_count, sum(sums)], float), OTHER_HELD_OUT)
+        compare(mesh[INSIDE], np.array([own[0], sum(first)]), OTHERS_IN_REPLICA)
     return tuple(own.tolist())
 
 

@@ -151,6 +151,8 @@ class Config(Options):
         moved: dict[str, Any] = put_in_place(self.values(), "command")[0]  # as in the trials of a sweep
         if moved:
             return replace(self, **moved).completed()
+        if self.non_iid == "own":
+            raise UsageError("--non-iid own: only a program can give each replica its samples; use by(COLUMN)")
         paths: dict[str, Any] = {
             one.name: Path(os.path.expanduser(path))
             for one in fields(self)

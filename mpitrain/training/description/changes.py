@@ -126,6 +126,8 @@ def _option_changes(old: StoredRun, new: StoredRun) -> Iterator[Change]:
         noted = declaration.resume is OnResume.NOTED
         if name == "lr" and None in (was, now) and new.get("caller") == "command":  # the recipe's was not stored
             continue
+        if name == "replica_weights" and new.get("options", {}).get("non_iid", "none") == "none":  # it has no effect
+            continue
         if (noted or declaration.resume is OnResume.FIXED) and not _is_same(name, was, now):
             yield Change(_spelled(name, was), _spelled(name, now), allowed=noted)
 
@@ -136,7 +138,7 @@ def _spelled(name: str, value: Any) -> str:
 
 def _is_same(name: str, was: object, now: object) -> bool:
     """Return whether two values of an option make the same run."""
-    off = (None, 0, "inf") if name == "clip" else (None, "none")
+    off = (None, 0, "inf") if name == "clip" else (None, "samples" if name == "replica_weights" else "none")
     return was == now or any(was in same and now in same for same in (off, OPTIONS[name].interchangeable))
 
 

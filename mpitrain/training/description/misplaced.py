@@ -43,9 +43,6 @@ OTHER_NAMES = {
 COMPRESSING = ("choco", "chocosgd")
 """CHOCO-SGD is dpsgd with a compressor. Unless one is given, it sends the largest numbers, as in its paper."""
 
-REMARKS = {"fedavg": "FedAvg in which all replicas take part in every round, with equal weights"}
-"""Where ours is a special case of the published method."""
-
 METHODS = ("algorithm", "strategy", "compress", "optimiser", "shard")
 """The options whose words people call an algorithm or a strategy."""
 
@@ -96,8 +93,7 @@ def options_for(word: str, among: Collection[str] = (*METHODS, "model", "data", 
 
 def meaning(word: str, real: str) -> str:
     """Return the note that a `word` is taken as the `real` words."""
-    remarks = [remark for name, remark in REMARKS.items() if name in _plain(word)]
-    return ": ".join([f"{word} means {real}", *remarks])
+    return f"{word} means {real}"
 
 
 def put_in_place(

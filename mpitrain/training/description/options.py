@@ -57,10 +57,14 @@ Engine = Literal["auto", "mpi", "shared", "solo"]
 """The engine of a world."""
 
 
+OWN = "own"
+"""The `non_iid` of a program that gives each replica its samples."""
+
+
 def _is_deal(text: str) -> bool:
     from mpitrain.data.non_iid import NonIID
 
-    return text == "none" or bool(NonIID.parse(text))
+    return text in ("none", OWN) or bool(NonIID.parse(text))
 
 
 HEADINGS = (

@@ -51,8 +51,9 @@ class ReplicaSteps:
     def add(self, done: StepDone, notes: Any) -> None:
         """Note a step of this replica. Nothing is sent."""
         targets, exchanged = done.targets, done.exchanged
-        sums = exchanged.loss_sum, exchanged.score_sum, sum(done.terms.values()) * targets, targets, done.samples
-        self._own.append((done.step, *sums, done.ended - done.begun, exchanged.seconds, done.lr, 1))
+        sums = exchanged.loss_sum, exchanged.score_sum, sum(done.terms.values()) * targets, targets
+        weighted = (done.weight * one for one in sums)
+        self._own.append((done.step, *weighted, done.samples, done.ended - done.begun, exchanged.seconds, done.lr, 1))
         self._latest = done.step
         if self._world.rank == 0:
             self._notes[done.step] = notes

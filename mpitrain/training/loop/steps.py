@@ -83,13 +83,14 @@ class EpochTotals:
     results: dict[str, tuple[float, float]] = field(default_factory=dict)  # the sum of each, and its samples
 
     def add(self, done: StepDone) -> None:
-        self.loss_sum += done.loss * done.targets
-        self.score_sum += done.exchanged.score_sum
+        targets = done.weight * done.targets
+        self.loss_sum += done.loss * targets
+        self.score_sum += done.weight * done.exchanged.score_sum
         self.samples += done.samples
         self.seconds += done.ended - done.begun
-        self.targets += done.targets
+        self.targets += targets
         for name, value in done.terms.items():
-            self.terms[name] = self.terms.get(name, 0.0) + value * done.targets
+            self.terms[name] = self.terms.get(name, 0.0) + value * targets
         for name, value in done.results.items():
             total, samples = self.results.get(name, (0.0, 0.0))
             self.results[name] = total + value * done.samples, samples + done.samples

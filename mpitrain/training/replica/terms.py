@@ -41,15 +41,15 @@ class Terms:
             raise UsageError(f"add_loss({name!r:.40}, ...): expected a name first, as in add_loss('kl', term)")
         self.summands.append((name, total if self.repeats == 1 else total / self.repeats))
 
-    def means(self, world: World, samples: int, task: Task) -> dict[str, float]:
-        """Return the mean of each term over the `samples` of all ranks of a world. Collective.
+    def means(self, world: World, samples: int, task: Task, weight: float = 1) -> dict[str, float]:
+        """Return the mean of each term over the `samples` of all ranks; this rank's have a `weight`. Collective.
 
         Raises:
             UsageError: A term has the name of another result of the run.
         """
         if not self.has_modules or world is self.have_none or (world.size == 1 and not self.summands):
             return {}
-        sums = sums_by_name(world, self.summands)
+        sums = sums_by_name(world, ((name, weight * float(total)) for name, total in self.summands))
         for name in sums:
             if is_built_in(name) or name in (task.score.key, *(metric.name for metric in task.metrics)):
                 raise UsageError(

@@ -43,11 +43,16 @@ class Results:
                 )
             self.add(name, numbers.astype(np.float64).sum() * (1 if numbers.shape else samples), samples)
 
-    def means(self, world: World, besides: Sequence[float] = ()) -> tuple[dict[str, float], tuple[float, ...]]:
-        """Return each result's mean over all ranks, in the code's order, and the sums of `besides`. Collective."""
+    def means(
+        self, world: World, besides: Sequence[float] = (), weight: float = 1
+    ) -> tuple[dict[str, float], tuple[float, ...]]:
+        """Return each result's mean over all ranks, in the code's order, and the sums of `besides`. Collective.
+
+        Each sample of this rank has that `weight`.
+        """
         summands: Summands = [(f"besides {place}", number) for place, number in enumerate(besides)]
         for place, (name, (total, count)) in enumerate(self._sums.items()):
-            summands += [(f"total {name}", total), (f"count {name}", count), (f"place {name}", place)]
+            summands += [(f"total {name}", weight * total), (f"count {name}", weight * count), (f"place {name}", place)]
         sums = sums_by_name(world, summands)
         names = [key.removeprefix("count ") for key in sums if key.startswith("count ") and sums[key]]
         names.sort(key=lambda name: sums[f"place {name}"])

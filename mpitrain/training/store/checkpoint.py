@@ -88,6 +88,7 @@ STAND_IN = 1e-3
 
 STATISTICS, FROZEN, CALLBACKS = "statistics", "frozen", "callbacks"
 LAYERS, PROGRAM, EVALUATED, ROBUST = "layers", "program", "evaluated", "robust"
+MODEL_WEIGHTS, STATISTICS_WEIGHTS = "weights_of_models", "weights_of_statistics"
 
 
 def vector_of(key: str) -> str:
@@ -114,6 +115,12 @@ class Origin(NamedTuple):
         """The samples of a step, if the description has them."""
         found = self.description.get("options", {}).get("global_batch")
         return found if isinstance(found, int) and found > 0 else None
+
+    @property
+    def replica_weights(self) -> str | None:
+        """The option of this name, if the description has it."""
+        found = self.description.get("options", {}).get("replica_weights")
+        return found if isinstance(found, str) else None
 
 
 class Checkpoint(NamedTuple):
@@ -671,9 +678,18 @@ def stored_split(checkpoint: Checkpoint) -> dict[str, Any]:
     return dict(run_notes(checkpoint.state.find("run")).get("split", {}))
 
 
-def mean_of_rows(rows: np.ndarray) -> np.ndarray:
-    """Return the mean of the ranks' running statistics. Numbers that all ranks have keep their bits."""
-    return np.where((rows == rows[0]).all(axis=0), rows[0], rows.mean(axis=0))
+def stored_weights(saved: SavedState, key: str) -> np.ndarray | None:
+    """Return how much each replica counts in a mean of models or of statistics; None if all count equally."""
+    return None if (found := saved.find(key)) is None else np.array(found)
+
+
+def mean_of_rows(rows: np.ndarray, weights: np.ndarray | None = None) -> np.ndarray:
+    """Return the mean of the ranks' running statistics, by the replicas' `weights`. Equal numbers keep their bits."""
+    if weights is not None and len(rows) > 1:
+        mean = np.average(rows, axis=0, weights=np.repeat(weights, len(rows) // len(weights))).astype(rows.dtype)
+    else:
+        mean = rows.mean(axis=0)
+    return np.where((rows == rows[0]).all(axis=0), rows[0], mean)
 
 
 class Weights(Mapping[str, np.ndarray]):
@@ -710,9 +726,12 @@ class Weights(Mapping[str, np.ndarray]):
             return required(self._state, f"{LAYERS}/{name}")
         if name in self._buffers:
             vector = ROBUST if f"{ROBUST}/{name}" in self._state.keys else STATISTICS
-            return mean_of_rows(np.array(required(self._state, f"{vector}/{name}")))
+            rows = np.array(required(self._state, f"{vector}/{name}"))
+            return mean_of_rows(rows, stored_weights(self._state, STATISTICS_WEIGHTS))
         found = [required(self._state, *one) for one in self._copies(name)]
-        return _in_full_precision(found[0]) if len(found) == 1 else Mean(found)
+        return (
+            _in_full_precision(found[0]) if len(found) == 1 else Mean(found, stored_weights(self._state, MODEL_WEIGHTS))
+        )
 
     def _copies(self, name: str) -> Iterator[tuple[str, int]]:
         """Yield the key and the replica of each saved copy of a parameter."""

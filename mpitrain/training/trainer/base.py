@@ -22,6 +22,7 @@ from mpitrain.parallel.strategies.strategy import NOTHING, Exchanged
 from mpitrain.training.batches.same_data import known_by
 from mpitrain.training.checks.same_model import compare_rates
 from mpitrain.training.checks.trial import Trial
+from mpitrain.training.description.options import OWN
 from mpitrain.training.description.run import Description
 from mpitrain.training.scoring.evaluation import Evaluation
 from mpitrain.training.trainer.bound_learner import BoundLearner
@@ -73,8 +74,10 @@ class StepDone(_StepFields):
         terms: By name, what modules have added to the loss in this step: the mean over the samples of the global batch.
         results: By name, the means of what the step of a `StepTrainer` has returned, and of its models' terms.
         data_waits: From when to when this rank waited for its data.
+        weight: How much these numbers count in the means of all replicas, if each has a model of its own.
     """
 
+    weight: float = 1.0
     terms: Mapping[str, float] = {}
     results: Mapping[str, float] = {}
     data_waits: tuple[tuple[float, float], ...] = ()
@@ -264,6 +267,10 @@ class BaseTrainer(FixedArguments, ABC):
 
     def use(self, samples: Any) -> None:
         """Train and evaluate on these `samples` from now on. They must have the shapes of the earlier ones."""
+        if self.options.non_iid == OWN:
+            from mpitrain.training.batches.own_samples import for_one_run
+
+            samples = for_one_run(self.world, samples)
         shown = known_by(self.world, samples, self.mesh, self.options)
         is_watched = self._main.writes.is_open
         self._end_watch()

@@ -126,7 +126,7 @@ class GraphedPasses(Passes):
         self._step = step
         if not self.is_undisturbed:
             self._follow_settings(step)
-        scale, weight = self._scale(counted), self.strategy.update.scale / (counted.samples or 1)
+        scale, weight = self._scale(counted), self._factor(counted) / (counted.samples or 1)
         summands, last = Summands(), batches.microbatches - 1
         for number in range(last + 1):
             (batch, moves), (samples, counts) = feed.take(step, number), batches.dealt(step, number)
@@ -140,7 +140,7 @@ class GraphedPasses(Passes):
             call = self._graphed_call(True, self.options.seed, step, samples, counts=counts, sample_weight=weight)
             work = partial(self._pass, feed, batch, call, scale, number, update)
             kind = None if is_masked else scale, weight, number == 0, number == last, update and update.kind
-            if found := self.graphs.run(work, given, kind, compares=number == 0)[1]:
+            if found := self.graphs.run(work, given, (*kind, self._sum_weight), compares=number == 0)[1]:
                 # The next graph may overwrite them, and each would keep a block of the graphs' pool from being freed.
                 summands += mapped(lambda one: one if namespace(one) is np else one.copy(), found)
             if self._reads:
@@ -301,7 +301,7 @@ class GraphedPasses(Passes):
     def _tell_sums(self) -> None:
         loss_sum, score_sum, marked = self._sums.copy()
         self.own_sums = loss_sum, score_sum
-        self.strategy.scored(loss_sum if self.update is None else marked, score_sum)
+        self.strategy.scored(*self._weighted(loss_sum if self.update is None else marked, score_sum))
 
     def _forward_done(self, loss_sum: Any, score_sum: Any) -> None:
         super()._forward_done(loss_sum if self.update is None else nan_after_bad_index(loss_sum), score_sum)

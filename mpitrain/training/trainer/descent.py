@@ -54,8 +54,11 @@ class Descent:
         """
         if (statistics := self.passes.statistics) is not None:
             statistics.begin()
-        self.passes.forward_and_backward(self.batches, step, counted)
-        self._await_passes()
+        if self.strategy._between_replicas.sits_out:
+            self.passes.sit_out(self.batches, step)
+        else:
+            self.passes.forward_and_backward(self.batches, step, counted)
+            self._await_passes()
         lr = schedule(step)  # only now: it may use the loss of these passes, as Polyak's step size does
         self.passes.tell_loss(counted)
         if statistics is None:
@@ -114,7 +117,7 @@ class LineSearch(Descent):
         super().__init__(passes, batches, unused)
         batches.reshuffles = batches.steps_an_epoch > 1
         if batches.reshuffles and batches.global_batch and passes.world.rank == 0:
-            logger.info("a line search works best with all %d samples as the global batch", batches.samples.count)
+            logger.info("a line search works best with all %d samples as the global batch", batches.total)
         self._steps_read = set[int]()
         passes.make_call = _watched_call(self._steps_read)
         self._kept: tuple[bytes, Passed] | None = None  # the last trial, and a checksum of all that went into it

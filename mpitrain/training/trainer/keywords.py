@@ -32,7 +32,7 @@ from mpitrain.parallel.strategies.catalogue import STRATEGIES, compressor_named
 from mpitrain.parallel.strategies.maker import Maker
 from mpitrain.training.batches import name_of
 from mpitrain.training.description.misplaced import VALUES, check_placed, put_in_place, remedy_for
-from mpitrain.training.description.options import AUTO, OPTIONS, PARTS, Options
+from mpitrain.training.description.options import AUTO, OPTIONS, OWN, PARTS, Options
 from mpitrain.training.description.rules import check_ranges
 from mpitrain.training.description.run import Description
 from mpitrain.training.description.words import (
@@ -169,7 +169,7 @@ def _options(keywords: Mapping[str, Any], samples: Any, ranks: int) -> Options:
     values |= {
         "data": name_of(samples),
         "lr": None if callable(values["lr"]) else values["lr"],
-        "global_batch": _whole_batch(values["global_batch"], samples),
+        "global_batch": _whole_batch(values["global_batch"], None if values["non_iid"] == OWN else samples),
         "freeze": (freeze,) if isinstance(freeze, str) else tuple(freeze),
         "betas": tuple(betas) if isinstance(betas := values.get("betas"), list | np.ndarray) else betas,
         "device": values["device"].name,

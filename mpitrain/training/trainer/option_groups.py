@@ -77,7 +77,8 @@ class Parallelism:
             can use. Each part is a microbatch.
         balance: Let the data parallel replicas take shares of each global batch by their measured speed.
         non_iid: Give each replica training samples of its own, as --non-iid: "dirichlet(0.1)", "classes(2)", or
-            "by(site)" with a column of the table that `mpitrain.data.load` has read.
+            "by(site)" with a column of the table that `mpitrain.data.load` has read. With "own", each replica gives
+            the trainer its own samples, of any number.
         replica_weights: How much such replicas count: by their "samples", the default, or all "equal".
     """
 

@@ -19,6 +19,7 @@ class OwnPace(Passes):
     def __init__(self, *arguments: Any):
         super().__init__(*arguments)
         self._queue, self._asked = WorkQueue(self.world), np.zeros(len(NOTHING))
+        self._first, self._taken = 0, 0  # the step at which the count began, and this rank's steps since
 
     def deal(self, samples: Any, ignored: int | None) -> Batches:
         self._batches = super().deal(samples, ignored)
@@ -27,6 +28,7 @@ class OwnPace(Passes):
 
     def continue_at(self, done: int) -> None:
         self._queue.begin(done * self.world.size)
+        self._first, self._taken = done, 0
 
     def next_step(self, done: int, asked: tuple[float, ...]) -> int | Meeting:
         """Draw the next batch, whose samples this rank then has. If none is left, or any rank has `asked` for
@@ -39,6 +41,8 @@ class OwnPace(Passes):
             return self._meet()
         step, place = divmod(ticket, self.world.size)
         self._batches.stand_in(place)
+        self._taken += 1
+        self.strategy._pace = (step + 1 - self._first) / self._taken  # else the data of fast ranks would count more
         return step
 
     def forward_and_backward(self, batches: Batches, step: int, counted: Totals) -> None:

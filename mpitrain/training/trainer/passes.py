@@ -21,7 +21,7 @@ import numpy as np
 from mpitrain.base.array import Array
 from mpitrain.data import Stream
 from mpitrain.data.samples.batch import Batch
-from mpitrain.engines.agreement import first_text
+from mpitrain.engines.agreement import agreed, first_text
 from mpitrain.errors import UsageError
 from mpitrain.nn.layer import Call
 from mpitrain.nn.loss import Scored
@@ -33,8 +33,9 @@ from mpitrain.parallel.mesh import INSIDE, OWN_SAMPLES, Mesh
 from mpitrain.parallel.pipeline import Microbatch
 from mpitrain.parallel.strategies.strategy import Exchanged, Strategy
 from mpitrain.training.batches import Batches, StreamBatches, Totals
+from mpitrain.training.batches.same_data import fingerprint
 from mpitrain.training.checks.coupling_probes import CouplingProbe
-from mpitrain.training.description.options import Options
+from mpitrain.training.description.options import OWN, Options
 from mpitrain.training.replica import Replica
 from mpitrain.training.replica.whole_batch import WholeBatchLoss
 from mpitrain.training.trainer.records import next_check
@@ -85,6 +86,7 @@ class Passes:
         self.own_sums: tuple[Any, Any] = 0.0, 0.0
         self.flops, self.clock = 0.0, StepClock(self.world, strategy, self.partition.stage)
         self.has_skipped = False
+        self._sum_weight: float = 1  # of this replica's loss and score in this step, in the sums of all replicas
         self._is_repeating = False  # then nobody hears of the loss, or counts operations
         self._checks_records = False  # in this step, on all ranks
         self.is_plain = False  # for a profile: every layer runs, even if a graph could stand for all
@@ -104,15 +106,24 @@ class Passes:
     def deal(self, samples: Any, ignored: int | None) -> Batches:
         """Return the batches that these passes take of some samples. `ignored`: the label that does not count."""
         kind: Callable[..., Batches] = StreamBatches if isinstance(samples, Stream) else Batches
+        between = self.strategy._between_replicas
         if self.options.non_iid is not None:
-            from mpitrain.training.batches.non_iid import NonIIDBatches
+            from mpitrain.training.batches.non_iid import NonIIDBatches, OwnBatches
 
-            kind = partial(NonIIDBatches, non_iid=self.options.non_iid)
-        return batches_of(kind, samples, self.options, self.mesh, ignored)
+            by_samples = self.options.replica_weights != "equal" and between.weighs != "never"
+            kind = NonIIDBatches
+            if self.options.non_iid == OWN:
+                own = agreed(self.world, lambda: fingerprint(samples, (samples.count,), self.options))
+                kind = partial(OwnBatches, checksum=own)
+            kind = partial(kind, non_iid=self.options.non_iid, by_samples=by_samples)
+        batches = batches_of(kind, samples, self.options, self.mesh, ignored)
+        between._count_by(batches.replica_weights)
+        return batches
 
     def weight(self) -> float:
-        """Return how much this replica's running statistics count in the mean of all; 1 for an even share."""
-        return 1.0
+        """Return how much this replica counts in a mean of all, as of running statistics; 1 for an even share."""
+        weights = self.strategy._between_replicas._replica_weights
+        return 1.0 if weights is None else float(weights[self.mesh.at["data"]])
 
     def continue_at(self, done: int) -> None:
         """Take note that a checkpoint has put all ranks at this step. Collective."""
@@ -155,8 +166,17 @@ class Passes:
         self._note_step(batches, step)
         self._run_microbatches(microbatches, step, counted)
 
+    def sit_out(self, batches: Batches, step: int) -> None:
+        """Let a step have no passes on this replica, and so no loss."""
+        self.replica.terms.begin()
+        self._note_step(batches, step)
+        self.own_sums = 0.0, 0.0
+        self.strategy._between_replicas.scored(*self.own_sums)
+
     def _note_step(self, batches: Batches, step: int) -> None:
-        """Note whether recorded passes are compared with plain ones in this step."""
+        """Note whether recorded passes are compared with plain ones in this step, and the weight of its sums."""
+        if self.strategy.alike and not self.replica.objective.sees_whole_batch:  # one rank has the sums of such a loss
+            self._sum_weight = batches.sample_weight(step)
         self._checks_records = step + 1 == batches.last or 0 < step == next_check(step - 1)
 
     def confirm_records(self, all_come: bool = True) -> None:
@@ -200,7 +220,19 @@ class Passes:
 
     def _scale(self, counted: Totals) -> float:
         """Return the factor of the loss's gradient."""
-        return self.strategy.update.scale / (counted.targets or 1)
+        return self._factor(counted) / (counted.targets or 1)
+
+    def _factor(self, counted: Totals) -> float:
+        """Return the scale of the loss, times this replica's weight if the strategy wants that on the gradients."""
+        strategy = self.strategy
+        if strategy._between_replicas.weighs != "gradients":
+            return strategy.update.scale
+        return strategy.update.scale * (self.weight() if strategy.of_own_samples else counted.weight)
+
+    def _weighted(self, loss_sum: Any, score_sum: Any) -> tuple[Any, Any]:
+        """Return this rank's sums as they count in those of all replicas."""
+        weight = self._sum_weight
+        return (loss_sum, score_sum) if weight == 1 else (weight * loss_sum, weight * score_sum)
 
     def repeat(self, batches: Batches, step: int, counted: Totals, finished: Callable[[str, Array], None]) -> None:
         """Run the passes of a step again, in the plain way and unknown to the strategy. Collective for the replica.
@@ -232,7 +264,7 @@ class Passes:
         if self._checks_records:
             self.confirm_records()
         self.probe.end_step(samples)
-        return self.replica.terms.means(self._one_model, samples, self.replica.task)
+        return self.replica.terms.means(self._one_model, samples, self.replica.task, self._sum_weight)
 
     def _run_microbatches(self, microbatches: list[Microbatch], step: int, counted: Totals) -> None:
         """Run the forward and backward of each microbatch: in the order of the pipeline's schedule, or by replays."""
@@ -253,7 +285,7 @@ class Passes:
         read = partial(batches.take, step, number)
         if replica.skips_unused and not batches.fixed:  # such batches are read when their step begins
             self.has_skipped |= not all(mask is None or mask.all() for mask in read()[2:])
-        weight = self.strategy.update.scale / (counted.samples or 1) / self.mesh.sides["space"]
+        weight = self._factor(counted) / (counted.samples or 1) / self.mesh.sides["space"]
         reduce = self._sum_over_samples()
         call = self.make_call(True, self.options.seed, step, samples, reduce, counts=counts, sample_weight=weight)
         if self.statistics is not None:
@@ -282,7 +314,7 @@ class Passes:
     def _forward_done(self, loss_sum: Any, score_sum: Any) -> None:
         """Tell the strategy the loss. Of a network in parts no rank knows it alone: `summed` adds it at the end."""
         if not self._is_repeating:
-            self.strategy.scored(*((loss_sum, score_sum) if self.partition.complete else (0.0, 0.0)))
+            self.strategy.scored(*(self._weighted(loss_sum, score_sum) if self.partition.complete else (0.0, 0.0)))
 
     def _note_unit(self, number: int, samples: float, unit: str) -> None:
         """Count the work of a unit whose backward is done for a microbatch, and pass its gradients on."""
@@ -318,7 +350,8 @@ class Passes:
             return exchanged
         strategy, between = self.strategy, self.strategy._between_replicas
         summing = self.world if strategy.alike else self.together
-        loss, score, *answered = map(float, summing.allreduce(np.array([*map(float, self.own_sums), *strategy.asked])))
+        own = self._weighted(*map(float, self.own_sums))
+        loss, score, *answered = map(float, summing.allreduce(np.array([*own, *strategy.asked])))
         if math.isnan(loss):
             self.partition.stage.raise_fault(summing)
         if between._robust_mean is not None:

@@ -15,6 +15,8 @@ from mpitrain.training.checks.trial import Trial
 from mpitrain.training.store.checkpoint import (
     EVALUATED,
     FROZEN,
+    MODEL_WEIGHTS,
+    STATISTICS_WEIGHTS,
 )
 from mpitrain.training.store.saved_state import SavedState
 from mpitrain.training.trainer.base import BaseTrainer
@@ -31,6 +33,8 @@ def state_of(trainer: BaseTrainer) -> dict[str, Any]:
     if trainer.world.rank == 0:
         state = {"done": np.array(trainer.done), "last_loss": np.array(trainer.last_loss)}
         state |= {DEAL: np.array(trainer.batches.deal, np.int64)} if trainer.batches.deal else {}
+        if (shares := (between := trainer.strategy._between_replicas)._replica_weights) is not None:
+            state |= {STATISTICS_WEIGHTS: shares} | ({MODEL_WEIGHTS: shares} if between.weighs == "exchange" else {})
     for name, one in trainer._learners.items():
         own = one.attributes.state(one.shapes, partial(Trial, one))
         own = state_of_learner(one, trainer._statistics_differ_in(one)) | own
@@ -138,4 +142,4 @@ def _of_learner(name: str, saved: SavedState) -> SavedState:
     """Return the part of a state that is one learner's, as it has given it."""
     keys = {key: key for key in saved.keys if key.partition("/")[2].partition(".")[0] == name}
     keys |= {key.partition("/")[0]: key for key in saved.keys if key.partition("/")[2] == f"of {name}"}
-    return saved.renamed(keys)
+    return saved.renamed(keys | {key: key for key in saved.keys if key == STATISTICS_WEIGHTS})

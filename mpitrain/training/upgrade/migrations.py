@@ -147,6 +147,14 @@ def _add_scaled_rate(manifest: Manifest) -> Manifest:
     return manifest | {"format": 18, "description": run}
 
 
+def _add_equal_weights(manifest: Manifest) -> Manifest:
+    """Say that replicas with samples of their own count equally."""
+    run = manifest["description"]
+    if run.get("options", {}).get("non_iid", "none") != "none":
+        run = run | {"options": run["options"] | {"replica_weights": "equal"}}
+    return manifest | {"format": 19, "description": run}
+
+
 MIGRATIONS: Mapping[int, Callable[[Manifest], Manifest]] = {
     2: _add_number,
     3: _add_schema,
@@ -164,6 +172,7 @@ MIGRATIONS: Mapping[int, Callable[[Manifest], Manifest]] = {
     15: _add_old_rules,
     16: _raise_number_to_17,
     17: _add_scaled_rate,
+    18: _add_equal_weights,
 }
 """For each older format, the function that turns its manifest into one of the next format."""
 

@@ -49,6 +49,7 @@ def upgrade(trainer: BaseTrainer, saved: Checkpoint, notes: Mapping[str, Any], o
             logger.warning("%s: %s", saved.path, text)
 
     if saved.origin.description["caller"] == "program":
+        _keep_equal_weights(trainer, saved.origin, say)
         _adapt(trainer, saved, other_data, say)
     _keep_whole_fields(trainer, notes, say)
 
@@ -98,6 +99,14 @@ def _keeps_missing(schema: Schema | None) -> bool:
     """Return whether the data have a rollout, through which missing cells stay missing."""
     forecast = schema.forecast if schema else None
     return forecast is not None and forecast.rollout > 1 and forecast.keeps_missing
+
+
+def _keep_equal_weights(trainer: BaseTrainer, origin: Origin, say: Say) -> None:
+    """Let replicas count equally if they did in the run, unless the program says how they count."""
+    if origin.replica_weights == "equal" and trainer.options.replica_weights is None:
+        say("the run goes on with equal weights of its replicas; in a new run they count by their samples")
+        for learner in trainer._learners.values():
+            learner.count_replicas_equally()
 
 
 def _adapt(trainer: BaseTrainer, saved: Checkpoint, other_data: bool, say: Say) -> None:

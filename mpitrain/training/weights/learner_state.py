@@ -102,7 +102,8 @@ class LearnerState:
     @property
     def description(self) -> Description:
         """The description of a run with only this learner, in plain values."""
-        options = replace(self._run.options, global_batch=self.batches.global_batch or None, data=self.batches.name)
+        name = self.batches.common_name or self.batches.name
+        options = replace(self._run.options, global_batch=self.batches.global_batch or None, data=name)
         return replace(self._run, options=options, steps=self.batches.steps)
 
     @property

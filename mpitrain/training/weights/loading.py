@@ -18,10 +18,13 @@ from mpitrain.parallel.pieces import LazyArray, Mean, Shard, pieces, portion_of
 from mpitrain.parallel.strategies.sharded import own_piece
 from mpitrain.training.store.checkpoint import (
     FROZEN,
+    MODEL_WEIGHTS,
     ROBUST,
     STATISTICS,
+    STATISTICS_WEIGHTS,
     mean_of_rows,
     run_notes,
+    stored_weights,
     vector_of,
 )
 from mpitrain.training.store.saved_state import EACH, SavedArray, SavedState
@@ -83,7 +86,8 @@ def load_learner(learner: LearnerState, saved: SavedState, done: int, with_const
         _load_frozen(learner, *frozen)
     learner.restore_buffers()
     learner.passes.continue_at(done)
-    replica.buffers[...] = learner.device.xp.asarray(learner.partition.taken_buffers(_read_buffers(learner, buffers)))
+    statistics = _read_buffers(learner, buffers, saved)
+    replica.buffers[...] = learner.device.xp.asarray(learner.partition.taken_buffers(statistics))
     others_kept = {name: np.array(to_host(array)) for name, array in kept.items() if name not in sources}
     copies = [
         name for name, array in others_kept.items() if strategy._is_vector(kept[name]) and _is_copy(learner, array)
@@ -146,7 +150,7 @@ def _saved_buffers(learner: LearnerState, saved: SavedState) -> list[SavedArray]
     return every
 
 
-def _read_buffers(learner: LearnerState, buffers: Sequence[SavedArray]) -> np.ndarray:
+def _read_buffers(learner: LearnerState, buffers: Sequence[SavedArray], state: SavedState) -> np.ndarray:
     """Return this rank's saved buffers, or the mean over the saved ranks if the world size differs. Collective."""
     world, own = learner.world, np.empty(learner.partition.whole.buffer_count, np.float32)
     counts = [world.size if one.shape[0] == world.size else 1 for one in buffers]
@@ -155,7 +159,9 @@ def _read_buffers(learner: LearnerState, buffers: Sequence[SavedArray]) -> np.nd
         if world.rank > 0:
             return None
         saved = (np.array(one) for one, rows in zip(buffers, counts, strict=True) if rows == count)
-        every = (one if len(one) == count else mean_of_rows(one) for one in saved)
+        every = (
+            one if len(one) == count else mean_of_rows(one, stored_weights(state, STATISTICS_WEIGHTS)) for one in saved
+        )
         return np.concatenate([one.reshape(count, -1) for one in every], axis=1, dtype=np.float32).ravel()
 
     for count in sorted(set(counts)):
@@ -254,6 +260,8 @@ def _saved_parameters(
     Raise `UsageError` if a parameter is missing or does not fit.
     """
     sources: dict[str, LazyArray] = {}
+    weights = stored_weights(saved, MODEL_WEIGHTS) if len(places) > 1 else None
+    weights = weights if weights is not None and len(weights) == len(places) else None  # some replicas may lack it
     for parameter, piece in pieces(like, learner.partition.layout, learner.strategy.part):
         found = []
         for vector, replica in places:
@@ -265,7 +273,7 @@ def _saved_parameters(
                     f"resume with the model that was saved"
                 )
             found.append(whole)
-        sources[parameter] = found[0] if len(found) == 1 else Mean(found)
+        sources[parameter] = found[0] if len(found) == 1 else Mean(found, weights)
     return sources
 
 

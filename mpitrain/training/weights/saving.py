@@ -2,6 +2,7 @@
 
 done, last_loss                    numbers
 deal                               with --non-iid: the number of replicas, and a checksum of who has which sample
+weights_of_models, ..._statistics  how much each replica counts in their means, unless all count equally
 values/fc1.weight                  a vector of the strategy, cut into parameters
 3:optimiser.velocity/fc1.weight    a vector of replica 3, if it differs between replicas
 3:rights/pipeline 1 of 2,...       another array of that replica, from a rank that is not its first
@@ -41,9 +42,11 @@ from mpitrain.training.store.checkpoint import (
     EVALUATED,
     FROZEN,
     LAYERS,
+    MODEL_WEIGHTS,
     PROGRAM,
     ROBUST,
     STATISTICS,
+    STATISTICS_WEIGHTS,
 )
 from mpitrain.training.store.rank_states import keys_of
 from mpitrain.training.weights.custom_state import (
@@ -66,6 +69,8 @@ BESIDES = (
     "run",
     MADE_BY,
     DEAL,
+    MODEL_WEIGHTS,
+    STATISTICS_WEIGHTS,
     STATISTICS,
     ROBUST,
     FROZEN,
