@@ -11,6 +11,7 @@ import pytest
 import mpitrain
 from mpitrain import models, nn, virtual
 from mpitrain.data import Features, load
+from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.parallel import OwnModels
 from mpitrain.parallel.strategies.local import draw_round
@@ -189,6 +190,20 @@ def test_the_logged_loss_is_that_of_the_pooled_data(tmp_path, strategy):
     lines = [json.loads(line) for line in (tmp_path / "metrics.jsonl").read_text().splitlines()]
     losses = [line.get("train_loss", line.get("loss")) for line in lines if {"loss", "train_loss"} & line.keys()]
     assert losses == pytest.approx([pooled(3, [loss_of(replica) for replica in range(3)])] * 3)
+
+
+@pytest.mark.kernels
+def test_a_graph_on_a_device_sends_the_weighted_loss(tmp_path):
+    """Real ranks run ahead, and have the sums within their graph. One rank shows that, if its samples weigh 1/2."""
+
+    def loss_on(device):
+        with trainer_of(SoloWorld(), device=device, epochs=1) as trainer:
+            trainer.batches.sample_weight = lambda step: 0.5
+            mpitrain.fit(trainer, tmp_path / device, progress="none")
+        lines = map(json.loads, (tmp_path / device / "metrics.jsonl").read_text().splitlines())
+        return [line["loss"] for line in lines if "loss" in line]
+
+    assert loss_on("emulated") == pytest.approx(loss_on("cpu"), rel=1e-4)
 
 
 def points_of(replica, held_out=True):

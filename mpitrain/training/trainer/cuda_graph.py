@@ -296,7 +296,7 @@ class GraphedPasses(Passes):
         if update is None:
             self.graphs.later(self._tell_sums)
         else:
-            update.take_sums(self._sums[2], self._sums[1])
+            update.take_sums(*self._weighted(self._sums[2], self._sums[1]))
 
     def _tell_sums(self) -> None:
         loss_sum, score_sum, marked = self._sums.copy()
