@@ -17,6 +17,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -58,7 +59,7 @@ def member(folder: Path, seed: int, step_seconds: float, epochs: int) -> None:
     options: dict[str, Any] = {"lr": 1e-3, "global_batch": 32, "epochs": epochs, "schedule": "cosine", "seed": seed}
     trainer = mpitrain.Trainer(SoloWorld(), model, models.CLASSES, samples, "adamw", "diloco", **options)
     summary = mpitrain.fit(trainer, join=folder, callbacks=[steps := Stretched()], progress="none")
-    moved = [(b[0] - a[0], b[1] - a[1]) for a, b in zip(rounds, rounds[1:-1], strict=False) if not b[2]]
+    moved = [(b[0] - a[0], b[1] - a[1]) for a, b in pairwise(rounds[:-1]) if not b[2]]
     print(json.dumps({"share": steps.seconds / summary["total_seconds"], "moved": moved}))
 
 

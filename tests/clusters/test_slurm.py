@@ -153,6 +153,23 @@ def test_an_array_of_runs(cluster, submit):
     assert "lr = 0.02\n" in (runs[1] / "config.toml").read_text()
 
 
+def test_jobs_join_one_run_and_one_that_is_warned_comes_back(cluster, submit):
+    options = "--strategy", "diloco", "--join", "common", *LONG[:-2], "--epochs", "1000"
+    job, run, log = submit("--jobs", "3", "--nodes", "1", "--no-preflight", *options)
+
+    def events(word):
+        return {line["event"].split()[0] for line in lines_of(run) if word in line.get("event", "")}
+
+    try:
+        cluster.wait(lambda: any(line.get("members") == 3 for line in lines_of(run)), log)
+        cluster("scancel", "--batch", "--signal=USR1", f"{job}_0")
+        cluster.wait(lambda: events("leaves") and len(events("joins, with 2 ranks")) == 4, log)
+    finally:
+        cluster("scancel", job)
+    assert "goes back into the queue" in log.with_name(f"mlp-{job}-0.out").read_text()
+    assert "accuracy" in cluster(*PROGRAM, "eval", str(run))
+
+
 def test_at_its_limit_a_job_comes_back_on_the_nodes_that_are_left(cluster, submit):
     """The real limit, of one minute: the least that SLURM knows. Its signal may come half a minute early."""
     settings = cluster.folder / ".config" / "mpitrain.toml"

@@ -387,6 +387,13 @@ class Batches:
         self._trains_as = place, range(place, place + 1)
         self._ahead = None
 
+    def end_at(self, last: int) -> None:
+        """Let the run stop after `last` steps, also beyond its epochs. Prefetched samples are read again."""
+        self.close()
+        self.last = last
+        if self._ahead is not None:
+            self._ahead.end = last * self.microbatches
+
     def deal_by(self, dealing: Dealing) -> None:
         """Cut microbatches into shares by `dealing` from now on. Prefetched samples are read again."""
         self.close()

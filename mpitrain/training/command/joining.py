@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from mpitrain.base.messages.log import logger
-from mpitrain.base.messages.spelling import as_flags
+from mpitrain.base.messages.spelling import as_flags, spelled
 from mpitrain.data.account import log_account
 from mpitrain.data.catalogue import notes_of
 from mpitrain.device import Device
@@ -15,9 +15,10 @@ from mpitrain.training.command.build import build, is_fetched
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.reading import samples_for
 from mpitrain.training.command.train import sized_for, stopping_of
+from mpitrain.training.description.changes import Change
 from mpitrain.training.loop.float_errors import users_errors_only
 from mpitrain.training.loop.joined import Joining, Known, with_tuples
-from mpitrain.training.loop.joined.admission import rule_of
+from mpitrain.training.loop.joined.admission import another_run, rule_of
 from mpitrain.training.loop.signals import Signals
 from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.training.trainer import Trainer
@@ -63,6 +64,8 @@ def _build_member(
     """Read the data as the run does, if it has begun, and make the trainer. Return the completed options, too."""
     if known is not None and known.description["caller"] == "command":
         stored = known.description["options"]
+        if config.model not in ("auto", stored["model"]):  # else its data might be refused first
+            raise another_run(joining.path, Change.of(spelled("model", one) for one in (stored["model"], config.model)))
         taken = {name: stored.get(name) for name in FROM_THE_RUN if getattr(config, name) is None}
         taken |= {"global_batch": known.ledger.terms.batch} if (config.batch or config.global_batch) is None else {}
         config = replace(config, **with_tuples(taken))

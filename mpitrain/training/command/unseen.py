@@ -16,11 +16,12 @@ from mpitrain.data.samples.schema import Schema
 from mpitrain.engines.agreement import from_rank_0
 from mpitrain.errors import UsageError
 from mpitrain.training.batches.held_out import has_trained_on, holds_out_others, marks_of
-from mpitrain.training.batches.same_data import data_differ, known_by
+from mpitrain.training.batches.same_data import data_differ, fingerprint, known_by
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.reading import samples_for
 from mpitrain.training.loop.start import notes_of
 from mpitrain.training.store.checkpoint import Checkpoint
+from mpitrain.training.store.rounds import LEDGER
 from mpitrain.world import World
 
 
@@ -42,7 +43,8 @@ def unseen_samples(
     Raises:
         UsageError: The run may have trained on some of them.
     """
-    split = notes_of(world, saved).get("split", {})
+    notes = notes_of(world, saved)
+    split = notes.get("split", {})
 
     def read(config: Config) -> DescribedSamples:
         return samples_for(world, config, run, schema, "train", edition=EDITION if schema else 1)
@@ -62,6 +64,12 @@ def unseen_samples(
             f"only samples that the run has not seen",
             agreed=True,
         )
+    if LEDGER in notes:  # they may be the own data of a member
+        with suppress(UsageError):
+            samples = read(asked)
+            shown = known_by(world, samples, None, own)
+            if from_rank_0(world, lambda: fingerprint(samples, shown, own)) in notes[LEDGER]["sizes"]:
+                return asked, samples
     is_split = asked is as_own or asked.data in NAMES or schema is None
     samples = read(asked) if is_split else samples_for(world, asked, run, schema, "score")
     marked = split or _marked_now(world, lambda: read(replace(own, progress="none")))

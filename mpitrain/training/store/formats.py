@@ -25,7 +25,8 @@
     17   the same; long lists of callbacks by columns (nn/columns.py), the arrays of the samples that callbacks have
          changed, and which attributes of custom layers belong in a file of weights (nn/state_in_weights.py)
     18   the same; the command line's `lr` is the rate itself, unless `scale-lr` is true; gossip's factor on its steps
-    19   the same; replicas count by their samples, unless `replica_weights` is "equal"; their weights in a mean
+    19   the same; replicas count by their samples, unless `replica_weights` is "equal"; their weights in a mean;
+         or the result of a round of a run that jobs join, with its ledger (rounds.py)
 
 The entry "run" of a state may have the readings of a program's trials (loop/edits.py), the shapes of the inputs,
 checksums of the held-out and of some training samples (batches/held_out.py), and a mark that the data were read with

@@ -200,6 +200,8 @@ class Rounds:
 
         `following` returns it with its velocity, given that of `base` and the oldest round that is not deleted.
         """
+        if _exists(self._of(base.number + 1)):
+            return
         draft = self._of(base.number) / f"{name}.result"
         try:
             with self._unless_deleted(base.number):
@@ -208,9 +210,10 @@ class Rounds:
                 own = [file for file in base.files if file.path.parent == self._of(base.number)]
                 made = following(_verified(own[1]) if own[1:] else {}, oldest)
                 draft.mkdir()
+                self._share(draft)  # at once: others must be able to delete it if this member dies
                 frozen = {file.path.name: file.nbytes for file in base.files if file.path.parent == self.run.frozen}
                 _write_result(draft, *made, frozen)
-                self._share(draft, *draft.iterdir())
+                self._share(*draft.iterdir())
                 if _rename_unless_there(draft, self._of(base.number + 1)):
                     self.log(made[0].ledger["offset"], made[0].ledger["lines"])
         finally:

@@ -38,6 +38,8 @@ def test_a_member_reads_its_own_table_as_the_run_does_and_all_commands_read_the_
     assert code == 0
     assert "epoch 6/6" in out
     assert float(here("eval", "common", "--data", "north.csv")[1].split("accuracy ")[1].split("%")[0]) > 90
+    held_out = out.partition("% on ")[2].split()[0]
+    assert f" {held_out} held-out samples" in here("eval", "common", "--data", "south.csv")[1]  # not the trained ones
     assert here("predict", "common", "south.csv", "-o", "predicted.csv")[0] == 0
     assert (
         here("checkpoint", "verify", "common")[0]

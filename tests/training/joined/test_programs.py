@@ -115,9 +115,9 @@ def test_another_job_is_refused_by_the_difference(tmp_path, options, words):
     assert sorted(tmp_path.rglob("*")) == before
 
 
-def test_members_may_differ_in_seed_and_batch_but_not_in_frozen_weights(tmp_path):
+def test_members_may_differ_in_seed_batch_and_device_but_not_in_frozen_weights(tmp_path):
     join(tmp_path / "all", steps=1)
-    assert join(tmp_path / "all", seed=1, global_batch=8)["test_accuracy"] > 0.8
+    assert join(tmp_path / "all", seed=1, global_batch=8, device="emulated")["test_accuracy"] > 0.8
     join(tmp_path / "frozen", steps=1, freeze="0.*")
     with pytest.raises(UsageError, match="certain frozen weights, found others"):
         join(tmp_path / "frozen", seed=1, freeze="0.*")

@@ -15,7 +15,6 @@ import os
 import re
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -201,12 +200,8 @@ class Joining:
         signals.note(world, "opened", whole, known.ledger.step)
         if world.rank == 0:
             logger.info("%s: %s", self.path, _greeting(self.name, known.ledger))
-        with ExitStack() as at_the_end:
-            worker.call("on_start")
-            worker.show(progress)
-            at_the_end.callback(worker.screen.close)
-            if not (worker._hooks.has_custom_code or trainer._runs_program):
-                at_the_end.enter_context(trainer.passes.undisturbed())
+        worker.call("on_start")
+        with worker.training(progress):
             with signals.seen_to():
                 has_ended = member.take_part()
             seconds, ledger = time.monotonic() - began, member.ledger

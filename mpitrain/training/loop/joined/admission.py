@@ -72,11 +72,17 @@ def check_program(trainer: BaseTrainer, callbacks: Sequence[Callback]) -> None:
 def refuse_differences(path: Path, theirs: StoredRun, terms: Terms, own: StoredRun, own_terms: Terms) -> None:
     """Raise `UsageError` for the first thing in which this job differs from the run in `path`."""
     found = [*changes(_common(theirs), _common(own)), *_term_changes(terms, own_terms)]
-    for was, now, _ in found[:1]:
-        raise UsageError(
-            f"{path} holds another run: its members train with {was}, found {now}; give this job the same, or choose "
-            f"another folder"
-        )
+    if found:
+        raise another_run(path, found[0])
+
+
+def another_run(path: Path, change: Change) -> UsageError:
+    """Return the error for a job that differs from the run in `path` by a `change`."""
+    return UsageError(
+        f"{path} holds another run: its members train with {change.was}, found {change.now}; give this job the same, "
+        f"or choose another folder",
+        agreed=True,
+    )
 
 
 def _common(run: StoredRun) -> StoredRun:

@@ -107,6 +107,7 @@ class Member:
         self._spare = SPARE_BATCHES + random.Random(name).randrange(SPARE_BATCHES)
         self._ticket = self._next_ticket()
         self._steps: list[tuple[int, Mapping[str, float]]] = []  # that are in no change yet
+        self._carried: Arrays = {}  # how those have moved the model that were taken before `base` came
         self._step_seconds, self._giving_seconds = deque([0.0], 5), deque([0.0], 3)
         self._has_stepped = self._is_leaving = self.has_evaluated_last = False
         self._looked = -math.inf
@@ -114,10 +115,11 @@ class Member:
 
     def take_part(self) -> bool:
         """Train until the run ends, or until the worker wants to leave. Return True if the run has ended."""
-        self.worker.load(self.base.arrays if self.world.rank == 0 else {}, exactly=True)
+        self._load(with_carried=False)
         has_left = False
         while not (self.ledger.has_ended or has_left):
             has_left = self._take_round()
+        self._load(with_carried=False)
         return self.ledger.has_ended
 
     def _take_round(self) -> bool:
@@ -127,8 +129,10 @@ class Member:
         scores: Mapping[str, float] = {}
         if ledger.evaluates and not self._is_leaving:
             self._on_rank_0(partial(self._knock, 1 + self._about.held_out / self._about.batch))
+            self._load(with_carried=False)
             scores = self.worker.evaluate(ledger)
             self.has_evaluated_last = ledger.samples >= ledger.total
+        self._load(with_carried=True)
 
         sharing = len({self.name, *ledger.expected})
         quota = min(ledger.terms.every, math.ceil((ledger.total - ledger.samples) / (sharing * self._about.batch)))
@@ -227,7 +231,7 @@ class Member:
         return sent
 
     def _take_result(self, sent: Arrays | None) -> None:
-        """Go on from the newer result. If the change to `sent` has counted there, the later steps are kept."""
+        """Take the newer result. If the change to `sent` has counted there, the later steps are kept."""
         number, stored = from_rank_0(self.world, self._advance)
         self.ledger = ledger = Ledger.of(stored)
         has_counted = sent is not None and number == 1 and self.name in ledger.tickets
@@ -240,14 +244,16 @@ class Member:
                 f"{ledger.left_out[self.name]}; check this node and its file system",
                 agreed=True,
             )
-        arrays = dict(self.base.arrays) if self.world.rank == 0 else {}
-        if self._steps and has_counted and not (ledger.evaluates or ledger.has_ended):
-            assert sent is not None
-            now = self.worker.arrays()
-            arrays |= {key: arrays[key] + (now[key] - sent[key]) for key in now if key.startswith(VALUES)}
-        else:
+        if not has_counted or ledger.samples >= ledger.total:
             self._steps = []
-        self.worker.load(arrays, exactly=bool(ledger.evaluates) or ledger.has_ended or self._is_leaving)
+        now = self.worker.arrays() if self._steps else {}
+        self._carried = {key: now[key] - sent[key] for key in now if sent and key.startswith(VALUES)}
+
+    def _load(self, with_carried: bool) -> None:
+        """Give the worker the model of `base`; `with_carried`, as moved by the steps that it has taken meanwhile."""
+        arrays = dict(self.base.arrays) if self.world.rank == 0 else {}
+        arrays |= {key: arrays[key] + move for key, move in self._carried.items() if with_carried}
+        self.worker.load(arrays, exactly=not with_carried)
 
     # On rank 0
 

@@ -1,7 +1,8 @@
 """A trainer as the worker of a member: its steps and evaluations, with their callbacks and their output."""
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 import numpy as np
@@ -64,22 +65,26 @@ class TrainerWorker(Run):
         self.held_out: Evaluation | None = None
         self.totals, self.shares = EpochTotals(), TimeShares(self.world)
         self.train_loss: float | None = None
-        self.screen = display(self.world, "none", 0, 0, trainer.task.score)
-        batches = trainer.batches
-        batches.close()
-        batches.last = trainer.options.steps or ENDLESS
-        if batches._ahead is not None:
-            batches._ahead.end = batches.last * batches.microbatches
-        # With another batch, this member has its own tickets. They must not lead to the samples that others have now.
-        self._first_ticket = (
-            (batches.global_batch != ledger.terms.batch) * batches.global_batch * batches.steps_an_epoch
-        )
 
-    def show(self, progress: str) -> None:
-        """Show steps and evaluations from now on, as the option `progress` says."""
-        ledger = self._ledger
+    @contextmanager
+    def training(self, progress: str) -> Iterator[None]:
+        """Let the trainer follow the run's schedule while this lasts, and show that as the option `progress` says."""
+        trainer, ledger, batches = self.trainer, self._ledger, self.trainer.batches
+        own_schedule = batches.steps, batches.last
+        # With another batch, this member has its own tickets. They must not lead to the samples that others have now.
+        has_other_batch = batches.global_batch != ledger.terms.batch
+        self._first_ticket = batches.global_batch * batches.steps_an_epoch if has_other_batch else 0
+        batches.end_at(trainer.options.steps or ENDLESS)
         epochs = math.ceil(ledger.total / ledger.pool)
-        self.screen = display(self.world, progress, epochs, ledger.steps, self.trainer.task.score)
+        self._screen = display(self.world, progress, epochs, ledger.steps, trainer.task.score)
+        runs_program = self._hooks.has_custom_code or trainer._runs_program
+        try:
+            with nullcontext() if runs_program else trainer.passes.undisturbed():
+                yield
+        finally:
+            self._screen.close()
+            batches.end_at(own_schedule[1])
+            batches.steps, batches.tickets, trainer._main.schedule_at = own_schedule[0], {}, None
 
     @property
     def wants_to_leave(self) -> bool:
@@ -105,7 +110,7 @@ class TrainerWorker(Run):
         if trainer.done % RESOLVED == 0:
             self.shares.resolve()
         self.call("after_step", done, agreeing=False)
-        self.screen.step(done._replace(step=step + 1, epoch=min(samples, ledger.total - 1) // ledger.pool + 1))
+        self._screen.step(done._replace(step=step + 1, epoch=min(samples, ledger.total - 1) // ledger.pool + 1))
         results = {"loss": done.loss} if done.has_loss else {}
         results |= {trainer.task.score.key: done.score} if done.targets else {}
         return done.samples, {**results, "lr": done.lr, **done.terms, **self._hooks.take_logged()}
@@ -139,7 +144,7 @@ class TrainerWorker(Run):
         self.held_out = held_out = self.trainer.evaluate()
         self.train_loss = totals.loss if totals.targets else self.train_loss
         end = EpochEnd(ledger.epoch(ledger.evaluates == "epoch"), ledger.step, 0.0)
-        self.screen.epoch(
+        self._screen.epoch(
             end, totals.loss if totals.targets else math.nan, held_out, totals.rate, self.shares.resolve()
         )
         if self._hooks.has("after_evaluation"):
