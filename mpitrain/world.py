@@ -11,6 +11,7 @@ from functools import partial
 from operator import index
 from typing import Any, NamedTuple, NoReturn
 
+from mpitrain.base.messages.python_guesses import WorldGuesses
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import GraphLike, gossip_named, round_of
 
@@ -266,7 +267,7 @@ AT_ONCE = 8
 """How often a rank looks for what others do before it lets go of its core."""
 
 
-class World:
+class World(WorldGuesses):
     """A set of ranks that exchange data. `mpitrain.init` returns the world of this process.
 
     Every rank makes the same collective calls in the same order. All calls come from one thread; `background` runs

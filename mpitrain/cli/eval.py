@@ -21,7 +21,7 @@ DEFAULTS = FileFlags()
 
 @as_flags()
 def eval(
-    run: Path,
+    run: Path | None = None,
     *,
     data: str | None = None,
     data_dir: Path | None = None,
@@ -41,7 +41,7 @@ def eval(
     Parameters
     ----------
     run
-        Folder of a run.
+        Folder of a run. Default: the newest in runs/.
     data
         A file or folder, all of whose samples are scored; or a name, whose held-out samples are. They are read through
         the schema of the run. Of the run's own data, which are the default, only the held-out samples are scored.
@@ -56,6 +56,7 @@ def eval(
     precision
         int16 computes large products on 16-bit integers, on CPUs. The run may have been trained in any precision.
     """
+    from mpitrain.cli.runs import newest_run
     from mpitrain.engines.agreement import agreed
     from mpitrain.engines.init import init
     from mpitrain.inference.frozen_network import placement_of
@@ -71,6 +72,7 @@ def eval(
     from mpitrain.training.trainer.devices import on_device
 
     check_precision(precision, on_host=device == "cpu")
+    run = run or newest_run()
     folder = RunFolder(run)
     stored = options_of(run)
     was_sharded = stored.get("shard") == "parameters" or "--shard parameters" in stored.get("chosen", "")

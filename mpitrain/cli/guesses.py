@@ -44,6 +44,7 @@ OTHER_OPTIONS = {
     "--run-dir": ("--log-dir", "--logdir"),
     "--precision bf16": ("--bf16",),
     "--precision fp16": ("--fp16",),
+    "--layout onnx": ("--onnx",),
     "--nbytes": ("--size", "--bytes"),
     "--output": ("-o", "--out"),
     "--out": ("-o", "--output"),
@@ -153,10 +154,15 @@ def _is_data(path: str) -> bool:
 
 def corrected(error: "CycloptsError", arguments: list[str]) -> list[str] | None:
     """Return the arguments with our spelling of the word that the parser has refused. None if that is not certain."""
-    from cyclopts import UnknownOptionError, UnusedCliTokensError
+    from cyclopts import MissingArgumentError, UnknownOptionError, UnusedCliTokensError
 
     from mpitrain.training.description.misplaced import meaning
 
+    if isinstance(error, MissingArgumentError) and error.argument and error.argument.name == "--resume":
+        from mpitrain.cli.runs import newest_run
+
+        at = len(arguments) - arguments[::-1].index("--resume")
+        return [*arguments[:at], str(newest_run()), *arguments[at:]]
     if isinstance(error, UnknownOptionError):
         word = (error.token.keyword or error.token.value).partition("=")[0]
     elif isinstance(error, UnusedCliTokensError) and error.unused_tokens:

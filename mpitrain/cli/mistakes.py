@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from difflib import get_close_matches
 from itertools import groupby, pairwise
 
-from cyclopts import CoercionError, CycloptsError, UnknownOptionError, UnusedCliTokensError
+from cyclopts import CoercionError, CycloptsError, MissingArgumentError, UnknownOptionError, UnusedCliTokensError
 
 from mpitrain.cli.guesses import OTHER_COMMANDS, options_of_command
 from mpitrain.cli.parser import NAMES, RANK_OPTION, command_of
@@ -75,6 +75,8 @@ def describe_mistake(error: CycloptsError, arguments: Sequence[str]) -> str:
         word, choices = error.token.value, error.argument.get_choices()
         if choices and remedy(word):
             return f"{error.argument.name} {word}: expected one of {', '.join(choices)}; {remedy(word)}"
+    if isinstance(error, MissingArgumentError) and error.argument and error.argument.name == "--non-iid":
+        return '--non-iid: expected how to deal the samples: "dirichlet(0.1)", "classes(2)" or "by(COLUMN)"'
     return " ".join(str(error).split())
 
 

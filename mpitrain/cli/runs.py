@@ -14,6 +14,7 @@ from mpitrain.base.files import FAULTS, Unreadable, read_json
 from mpitrain.base.messages.escaping import one_line
 from mpitrain.data.wording import counted
 from mpitrain.errors import UsageError
+from mpitrain.launch.environment import environment_rank
 from mpitrain.tools.pages.differences import differing, first_difference, losses_in, options_in
 from mpitrain.tools.sweeps.folder import SweepFolder
 from mpitrain.training.command.config_file import read_options
@@ -130,7 +131,8 @@ def newest_run() -> Path:
     )
     if not saved:
         raise UsageError(f"expected the folder of a run, since {folder}/ has none with a checkpoint")
-    print(one_line(f"the newest run is {saved[-1]}"), file=sys.stderr)
+    if (launched := environment_rank(os.environ)) is None or launched.rank == 0:
+        print(one_line(f"the newest run is {saved[-1]}"), file=sys.stderr)
     return saved[-1]
 
 

@@ -60,7 +60,7 @@ def train(
     resume
         Folder of a run to continue. The result is the same as if the run had never stopped: bit by bit, or up to
         rounding on another number of ranks. With --folder, a new run branches from it, or from one of its
-        checkpoints, such as RUN/checkpoints/24.
+        checkpoints, such as RUN/checkpoints/24. Without a folder: the newest run in runs/.
     folder
         Folder of this run, instead of a new one in --run-dir. The run starts there, or continues if it has begun.
     join

@@ -1,5 +1,6 @@
 """Optimisers over flat vectors, and learning rates as functions of the step. None knows of ranks."""
 
+from mpitrain.base.process.lazy_names import offer_lazily
 from mpitrain.optim.adagrad import Adagrad, Table
 from mpitrain.optim.adam import Adam, AdamW
 from mpitrain.optim.average import Average
@@ -51,3 +52,5 @@ __all__ = [
     "linear_decay",
     "scaled",
 ]
+
+offer_lazily(__name__, {})

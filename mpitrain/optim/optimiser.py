@@ -1,11 +1,13 @@
 """What all optimisers are: values that are stepped in place, and arrays of their own that a checkpoint keeps."""
 
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from functools import partial, wraps
 from typing import Any, ClassVar, NamedTuple
 
 from mpitrain.base.array import Array, namespace
+from mpitrain.base.messages.python_guesses import RATE
 from mpitrain.base.process.assignments import CheckedAttributes, parameters_of
+from mpitrain.base.process.ownership import is_ours
 from mpitrain.errors import UsageError
 from mpitrain.ops.flat import Spans
 
@@ -82,6 +84,19 @@ class Optimiser(CheckedAttributes):
     _needs = Needs()
     _recipe: ClassVar[Mapping[str, Any]] = {}  # the command line's defaults with it, in the place of the model's
     _working_vectors = 0  # like the values, which a step needs besides the state
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        """Let a built-in optimiser name the cure if it is called as PyTorch's are."""
+        super().__init_subclass__(**options)
+        if is_ours(cls) and (constructor := vars(cls).get("__init__")) is not None:
+
+            @wraps(constructor)
+            def refusing_rate(self: Optimiser, *arguments: Any, **keywords: Any) -> None:
+                if "lr" in keywords:
+                    raise TypeError(f"{cls.__name__}(lr=...): {RATE.format(name=cls.__name__.lower())}")
+                constructor(self, *arguments, **keywords)
+
+            cls.__init__ = refusing_rate  # type: ignore[method-assign]
 
     def __init__(self, values: Array, **own: Array):
         self.values, self.own = values, own

@@ -172,3 +172,18 @@ HINTS = {
 def test_a_line_with_several_meanings_is_refused(here, files, typed, hint):
     code, out, err = here(*shlex.split(typed))
     assert (code, out) == (2, "") and hint in err.splitlines()[-1] and "runs" not in os.listdir()
+
+
+def test_without_a_run_eval_and_resume_take_the_newest_and_say_so(here, tmp_path):
+    assert here("eval")[::2] == (2, "mpitrain: expected the folder of a run, since runs/ has none with a checkpoint\n")
+    for name in ("older", "newer"):
+        assert here(*TINY, "--folder", f"runs/{name}")[0] == 0
+    for command in (["eval"], ["--resume", "--steps", 2], ["--steps", 3, "--resume"]):
+        code, _, err = here(*command)
+        assert (code, err) == (0, "the newest run is runs/newer\n")
+    assert (tmp_path / "runs/newer/checkpoints/3").exists()
+
+
+def test_a_bare_non_iid_and_onnx_get_their_words(here):
+    assert '"dirichlet(0.1)"' in here("--non-iid")[2]
+    assert "--onnx means --layout onnx" in here("export", "--onnx")[2]

@@ -5,11 +5,15 @@ from collections.abc import Iterator, Mapping
 from importlib import import_module
 from typing import Any, TypeVar
 
+from mpitrain.base.messages.python_guesses import missing_name
+
 T = TypeVar("T")
 
 
 def offer_lazily(module: str, homes: Mapping[str, str]) -> None:
     """Give the `module` of this name a `__getattr__` that imports further names from their `homes`.
+
+    For any other name it raises the error of `missing_name`, which knows what people guess.
 
     Args:
         module: The caller's `__name__`. For type checkers, it imports the same names under `if TYPE_CHECKING`.
@@ -20,7 +24,7 @@ def offer_lazily(module: str, homes: Mapping[str, str]) -> None:
 
     def fetch(name: str) -> Any:
         if name not in home_of:
-            raise AttributeError(f"module {module!r} has no attribute {name!r}")
+            raise missing_name(module, name, known.get("__all__", ()))
         known[name] = getattr(import_module(home_of[name]), name)
         return known[name]
 

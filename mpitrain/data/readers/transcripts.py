@@ -28,7 +28,7 @@ from mpitrain.data.samples.batch import IGNORED, Batch, packed_targets
 from mpitrain.data.samples.labelled import padded_sounds
 from mpitrain.data.samples.letters import Speller, is_sign, transcribed
 from mpitrain.data.samples.preprocessing import BLANK, SPACE, UNKNOWN, for_schema
-from mpitrain.data.samples.protocols import Indices, Rows, SampleKind
+from mpitrain.data.samples.protocols import Counted, Indices, Rows, SampleKind
 from mpitrain.data.samples.report import Keys, Predictions, Report
 from mpitrain.data.samples.schema import Column, Schema
 from mpitrain.data.text.sequences import split
@@ -66,7 +66,7 @@ class Clip(NamedTuple):
 
 
 @dataclass(frozen=True, eq=False)
-class Transcripts:
+class Transcripts(Counted):
     """Samples of the kind series. The targets are "letters", filled up with `IGNORED`, and the number of "frames".
 
     `train` and `test` have places among the `clips`. With a `length` of 0, a batch is as long as its longest sound.

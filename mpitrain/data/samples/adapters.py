@@ -11,7 +11,7 @@ from mpitrain.base.graph import Graph
 from mpitrain.base.process.global_generators import reseed
 from mpitrain.base.scalars import native, native_arguments
 from mpitrain.data.samples.batch import Batch, as_batch, copy_of, count_samples
-from mpitrain.data.samples.protocols import Indices, Samples, positions
+from mpitrain.data.samples.protocols import Counted, Indices, Samples, positions
 from mpitrain.data.samples.shuffle import epoch_order
 from mpitrain.errors import UsageError
 
@@ -81,7 +81,7 @@ class Items:
 
 
 @dataclass(frozen=True, eq=False)
-class DatasetSamples:
+class DatasetSamples(Counted):
     """What `from_dataset` returns."""
 
     name: str

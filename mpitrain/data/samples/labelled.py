@@ -15,7 +15,17 @@ from mpitrain.data.samples.augment import crop_and_flip, reflect_and_flip
 from mpitrain.data.samples.batch import IGNORED, Batch
 from mpitrain.data.samples.normalise import HUGE, Statistics
 from mpitrain.data.samples.preprocessing import Preprocessing
-from mpitrain.data.samples.protocols import BAND, Indices, Rows, SampleKind, bands, in_files, sides_of, window_of
+from mpitrain.data.samples.protocols import (
+    BAND,
+    Counted,
+    Indices,
+    Rows,
+    SampleKind,
+    bands,
+    in_files,
+    sides_of,
+    window_of,
+)
 from mpitrain.data.samples.report import Report
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.samples.shuffle import Order, epoch_order, order_of_many
@@ -23,7 +33,7 @@ from mpitrain.errors import UsageError
 
 
 @dataclass(frozen=True, eq=False)
-class Labelled:
+class Labelled(Counted):
     """Rows of inputs, whose last axis is that of the channels, in a part to train on and a part held out.
 
     Targets are whole numbers (n,), less than `classes`; where `classes` is None, regression targets (n, values).

@@ -326,3 +326,13 @@ def check_size(where: str, nbytes: int, expected: int, shape: tuple[int, ...], d
             f"{where}: {fault}, {nbytes} bytes, expected {expected} for {sides_of(shape)} elements of {dtype.name}; "
             f"fetch it again"
         )
+
+
+class Counted:
+    """A base class of samples, which gives them a length: the number of training samples."""
+
+    def __len__(self) -> int:
+        return int(self.count)  # type: ignore[attr-defined]
+
+    def __bool__(self) -> bool:
+        return True  # also if all samples are held out

@@ -16,7 +16,7 @@ from mpitrain.data.loading.cache import Draft
 from mpitrain.data.loading.holdout import Chosen, Subset, by_class
 from mpitrain.data.loading.request import Request
 from mpitrain.data.samples.batch import Batch
-from mpitrain.data.samples.protocols import Indices, Rows, SampleKind, in_files
+from mpitrain.data.samples.protocols import Counted, Indices, Rows, SampleKind, in_files
 from mpitrain.data.samples.report import Report
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.text.corpus import join_scratch
@@ -137,7 +137,7 @@ def split(request: Request, identity: Sequence[Any], spans: np.ndarray, train: i
 
 
 @dataclass(frozen=True, eq=False)
-class Sequences:
+class Sequences(Counted):
     """Samples of ids, padded on the right. The rows of `train` and `test` say where each sequence is in `tokens`."""
 
     name: str

@@ -17,7 +17,7 @@ from typing import Any, ClassVar, NamedTuple, Protocol
 import numpy as np
 
 from mpitrain.base.files import size, unreadable
-from mpitrain.data.samples.protocols import Indices, SampleKind, in_files, positions
+from mpitrain.data.samples.protocols import Counted, Indices, SampleKind, in_files, positions
 from mpitrain.data.samples.report import Report
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.samples.shuffle import Order, epoch_order, order_of_many
@@ -97,7 +97,7 @@ def _piece(path: Path, start: int, count: int) -> bytes:
 
 
 @dataclass(frozen=True, eq=False)
-class Text:
+class Text(Counted):
     """Inputs and targets are int64 (n, sequence): bytes, or the tokens that the `schema` says."""
 
     name: str

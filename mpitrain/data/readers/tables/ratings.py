@@ -33,7 +33,7 @@ from mpitrain.data.readers.tables.rating_columns import MOST_IDS, columns_of, ro
 from mpitrain.data.readers.tables.table import Table
 from mpitrain.data.readers.tables.tally import Tally
 from mpitrain.data.samples.normalise import HUGE, Statistics
-from mpitrain.data.samples.protocols import Converted, Indices, Rows, SampleKind, in_files, positions
+from mpitrain.data.samples.protocols import Converted, Counted, Indices, Rows, SampleKind, in_files, positions
 from mpitrain.data.samples.report import Report
 from mpitrain.data.samples.schema import Column, Schema
 from mpitrain.data.samples.shuffle import Order, epoch_order, mixed, order_of_many
@@ -45,7 +45,7 @@ IN_CACHE = 1 << 13  # hashes that are computed together
 
 
 @dataclass(frozen=True, eq=False)
-class Ratings:
+class Ratings(Counted):
     """Inputs are (float32 (n, features), int64 (n, columns)), targets float32 (n,), 1 for liked.
 
     A row of `train` and `test` has the normalised features, the ids, and whether the item was liked.
