@@ -34,7 +34,7 @@ def member(folder: Path, seed: int, step_seconds: float, epochs: int) -> None:
     rounds: list[
         tuple[int, int, bool]
     ] = []  # the bytes so far at each change, and whether it has closed the last round
-    give, close, closed = Rounds.give, Rounds.close, list[int]()
+    give, close, closed = Rounds.give, Rounds.close_round, list[int]()
 
     def noting_give(self: Rounds, number: int, *arguments: Any) -> None:
         counts = dict(line.split(": ") for line in Path("/proc/self/io").read_text().splitlines())
@@ -45,7 +45,7 @@ def member(folder: Path, seed: int, step_seconds: float, epochs: int) -> None:
         closed.append(base.number)
         close(self, base, *arguments)
 
-    Rounds.give, Rounds.close = noting_give, noting_close  # type: ignore[method-assign, assignment]
+    Rounds.give, Rounds.close_round = noting_give, noting_close  # type: ignore[method-assign, assignment]
 
     class Stretched(callbacks.Callback):
         seconds = 0.0

@@ -30,6 +30,7 @@ from mpitrain.training.store.checkpoint import newest_in, read_schema, verify
 from mpitrain.training.store.damage import Damaged
 from mpitrain.training.store.export_metadata import RUN_FORMAT, describe_metadata, metadata_of
 from mpitrain.training.store.formats import FORMAT
+from mpitrain.training.store.rounds import is_joined
 from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.training.store.torch_state import TorchWeights, is_of_torch, refuse_torch
 from mpitrain.training.weights.initial import schema_of_run
@@ -96,14 +97,20 @@ def _verify(run: Path) -> int:
     folder.check_format()
     if not folder.saved_steps:
         newest_in(run)  # says what is missing
+    unit = "round" if is_joined(folder) else "step"
     for step, path in folder.saved.items():
         try:
             verify(path)
             state = "readable (format 1 has no checksums)" if path == folder.format1 else "whole"
-            print(f"step {step}: {state}, {_size(path)}")
-        except Damaged as error:
-            damaged = 1
-            print(f"step {step}: {error}")
+            print(f"{unit} {step}: {state}, {_size(path)}")
+        except (UsageError, FileNotFoundError) as error:
+            if step not in RunFolder(folder.path).saved:
+                print(f"{unit} {step}: the run has replaced it meanwhile")
+            elif isinstance(error, Damaged):
+                damaged = 1
+                print(f"{unit} {step}: {error}")
+            else:
+                raise
     return damaged
 
 

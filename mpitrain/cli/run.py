@@ -99,7 +99,9 @@ def run(
 
         sweep, asked = sweep_options(arguments[1:])
     if survive and asked is not None and asked.join is not None:
-        raise UsageError("--survive: expected none with --join; a job that has failed can join again")
+        from mpitrain.training.loop.joined.admission import NO_SURVIVING
+
+        raise UsageError(NO_SURVIVING)
     record, programs = JobRecord.current(), programs_of(arguments, asked)
     if record.run is None:
         record.recall(run_named(arguments), () if asked is None else option_files(arguments), not dry_run)

@@ -166,7 +166,9 @@ def submit(
     job = _job(name, typed, arguments, folder, ranks_per_node or gpus_per_node, swept)
     joins = training is not None and training.runs[0].join is not None
     if joins and survive:
-        raise UsageError("--survive: expected none with --join; a job that has failed can join again")
+        from mpitrain.training.loop.joined.admission import NO_SURVIVING
+
+        raise UsageError(NO_SURVIVING)
     if jobs is not None:
         if jobs < 1 or swept is not None or not (joins or command[:1] == ("exec",)):
             raise UsageError(f"--jobs {jobs}: expected 1 or more, with --join or a program, and without --array")

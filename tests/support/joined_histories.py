@@ -22,7 +22,8 @@ from greenlet import GreenletExit, getcurrent, greenlet
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.training.loop.joined import member
-from mpitrain.training.loop.joined.ledger import Ledger, Report, Terms
+from mpitrain.training.loop.joined.ledger import Ledger, Report, Rules
+from mpitrain.training.store import rounds as files
 from mpitrain.training.store.checkpoint import Origin
 from mpitrain.training.store.rounds import JOINED, Result, Rounds
 
@@ -34,24 +35,23 @@ NUMBERS, PATIENCE = 1024, 20_000
 class Job(greenlet):
     """A member whose steps take `seconds`, and who sees listings that are up to `late` seconds old."""
 
-    def __init__(self, history, name, seconds, late=0.0, last=NUMBERS):
+    def __init__(self, history, name, seconds, late=0.0, last=NUMBERS, data="data"):
         super().__init__(parent=history.main)
         self.history, self.name, self.seconds, self.late, self.last = history, name, seconds, late, last
         self.listings, self.is_killed, self.error, self.has_ended = {}, False, None, False
+        self.data = data
         self.steps, self.calls, self.read = [], 0, []
 
     def run(self):
         history, rounds = self.history, Rounds(self.history.path)
         try:
-            rounds.open()
-            if rounds.newest() is None:
+            rounds.make_folder()
+            if rounds.newest_result() is None:
                 ledger = replace(history.ledger, run=self.name).stored()
                 origin = Origin(0, 1, 1, {JOINED: True}, None)
-                rounds.found(Result(0, origin, b"", {"values/x": np.zeros(NUMBERS)}, ledger), {}, lambda run: None)
-            while (number := rounds.newest()) is None or (base := rounds.result(number)) is None:
-                history.sleep(1)
-            rounds.finish_founding()
-            about = Report("data", history.ledger.pool, 1, held_out=1)
+                rounds.create(Result(0, origin, b"", {"values/x": np.zeros(NUMBERS)}, ledger), {}, lambda run: None)
+            base = rounds.newest_result(has_begun=True)
+            about = Report(self.data, history.ledger.sizes[self.data], 1, held_out=1)
             self.has_ended = member.Member(SoloWorld(), rounds, self.name, about, self, base).take_part()
         except UsageError as error:
             self.error = error
@@ -85,7 +85,7 @@ class History:
 
     def __init__(self, path, samples, every=4, fault=lambda job, call: None):
         self.path, self.fault, self.main = path, fault, getcurrent()
-        self.ledger = Ledger("", Terms(every, 1.0, 0.0, 1, 0, 1), {"data": samples})
+        self.ledger = Ledger("", Rules(every, 1.0, 0.0, 1, 0, 1), {"data": samples})
         self.now, self.queue, self.order = 0.0, [], itertools.count()
         self.jobs, self.results, self.tickets = [], [], []
 
@@ -130,7 +130,8 @@ class History:
         """Let all jobs run until they end. Fail if one never does."""
         self.named, clock = [], SimpleNamespace(monotonic=lambda: self.now, sleep=self.sleep)
         with ExitStack() as patches:
-            patches.enter_context(mock.patch.object(member, "time", clock))
+            for module in (member, files):
+                patches.enter_context(mock.patch.object(module, "time", clock))
             patches.enter_context(mock.patch.object(io, "open", self._watched("read", io.open)))
             for name in CALLS:
                 patches.enter_context(mock.patch.object(os, name, self._watched(name, getattr(os, name))))

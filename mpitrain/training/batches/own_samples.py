@@ -11,12 +11,13 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.base.files.tensor_files import pack_arrays, unpack_arrays
 from mpitrain.data import Stream
 from mpitrain.data.catalogue import reader_of
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.data.samples.normalise import Statistics, parts_of
 from mpitrain.data.samples.schema import Schema, schema_in
-from mpitrain.engines.agreement import agreed, combined, different_texts, differs, first_rank, text_of, vector_from
+from mpitrain.engines.agreement import agreed, combined, different_texts, differs, first_rank, rows, text_of
 from mpitrain.errors import UsageError
 from mpitrain.models.task import count_labels, weights_for_counts
 from mpitrain.training.batches import name_of
@@ -69,20 +70,20 @@ def _with_schema_of_largest(world: World, samples: Any) -> Any:
 
 def _pooled_statistics(world: World, samples: Labelled) -> Statistics:
     """Return the mean and the deviation of the inputs of all replicas. Collective."""
-    rows = samples.train_inputs
+    inputs = samples.train_inputs
 
     def mean_of_power(centre: np.ndarray, power: int) -> np.ndarray:
         sums, seen = np.zeros((2, len(centre))), 0
-        for part in parts_of(rows):
+        for part in parts_of(inputs):
             sums += np.nansum((part - centre) ** power, axis=0), np.count_nonzero(~np.isnan(part), axis=0)
             seen += len(part)
-        total, count = world.allreduce(sums * (len(rows) / seen))  # of large files only some rows are seen
+        total, count = world.allreduce(sums * (len(inputs) / seen))  # of large files only some rows are seen
         return np.asarray(total / np.where(count, count, 1))
 
     agreed(world, lambda: samples.statistics)  # which refuses infinite numbers
-    mean = mean_of_power(np.zeros(rows.shape[-1]), 1)
+    mean = mean_of_power(np.zeros(inputs.shape[-1]), 1)
     variance = mean_of_power(mean, 2)
-    tamed = Statistics(mean, np.sqrt(np.where(variance > 0, variance, 1.0))).for_inputs(rows, samples.test_inputs)
+    tamed = Statistics(mean, np.sqrt(np.where(variance > 0, variance, 1.0))).for_inputs(inputs, samples.test_inputs)
     return Statistics(mean, world.allreduce(tamed.deviation.copy(), "max"))
 
 
@@ -92,16 +93,16 @@ def _pooled_held_out(world: World, samples: Labelled) -> dict[str, np.ndarray]:
     checksum = zlib.crc32(arrays["test_inputs"].tobytes(), zlib.crc32(arrays["test_targets"].tobytes()))
     if not differs(world, checksum):
         return {}
-    holders, is_new = [], samples.test_count > 0
-    while (rank := first_rank(world, is_new)) is not None:  # those that several ranks have count once
-        holders.append(rank)
-        is_new &= text_of(world, str(checksum), rank) != str(checksum)
-
-    def of_rank(own: np.ndarray, rank: int) -> np.ndarray:
-        dtype, *shape = text_of(world, " ".join(map(str, (own.dtype, *own.shape))), rank).split()
-        return vector_from(world, own.reshape(-1).view(np.uint8), rank).view(dtype).reshape([*map(int, shape)])
-
-    return {name: np.concatenate([of_rank(own, rank) for rank in holders]) for name, own in arrays.items() if holders}
+    own = pack_arrays(arrays) if samples.test_count else np.empty(0, np.uint8)
+    checksums, sizes = rows(world, np.array([checksum, len(own)])).T
+    counts = np.zeros_like(sizes)
+    holders = np.unique(checksums, return_index=True)[1]  # samples that several ranks have count once
+    counts[holders] = sizes[holders]
+    blocks = np.split(packed := np.empty(counts.sum(), np.uint8), np.cumsum(counts)[:-1])
+    blocks[world.rank][...] = own[: counts[world.rank]]
+    world.allgather(packed, counts.tolist())
+    found = [unpack_arrays(block) for block in blocks if block.size]
+    return {name: np.concatenate([one[name] for one in found]) for name in arrays if found}
 
 
 def pooled_class_weights(world: World, samples: Any) -> np.ndarray:

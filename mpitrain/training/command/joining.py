@@ -14,8 +14,10 @@ from mpitrain.engines.agreement import agreed
 from mpitrain.training.command.build import build, is_fetched
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.reading import samples_for
-from mpitrain.training.command.train import sized_for, stopping_of
+from mpitrain.training.command.train import sized_for
 from mpitrain.training.description.changes import Change
+from mpitrain.training.description.fields import declarations
+from mpitrain.training.description.options import DataOptions
 from mpitrain.training.loop.float_errors import users_errors_only
 from mpitrain.training.loop.joined import Joining, Known, with_tuples
 from mpitrain.training.loop.joined.admission import another_run, rule_of
@@ -27,6 +29,9 @@ from mpitrain.world import World
 
 FROM_THE_RUN = ("epochs", "sequence", "image_size", "tokenizer")
 """The options that follow from a job's own data if they are omitted. A member takes those of the run instead."""
+
+OF_A_FILE = ("separator", "decimal", "encoding", "token_bits", "header", "dates", "sheet", "keep_rows", "missing")
+"""The options for data in which members may differ. Of the others, a member gives the run's value or none."""
 
 
 @as_flags()
@@ -42,7 +47,7 @@ def join_training(world: World, config: Config, path: Path, signals: Signals) ->
         joining = Joining(world, path, agreed(world, lambda: check_joining(config)))
         known = joining.look()
         filled, trainer = _build_member(world, device, config, joining, known, signals)
-        found = joining.open(trainer, furnish=partial(_furnish, filled))
+        found = joining.open(trainer, write_others=partial(_write_others, filled))
         if known is None and found.ledger.run != joining.name:  # another job was first, and its data say how to read
             trainer.close()
             filled, trainer = _build_member(world, device, config, joining, found, signals)
@@ -52,7 +57,7 @@ def join_training(world: World, config: Config, path: Path, signals: Signals) ->
             log_account(trainer.samples)
         with trainer._driven_by_fit():
             joining.admit(trainer, found)
-            summary = joining.train(trainer, stopping_of(filled, trainer), signals, filled.eval_every, filled.progress)
+            summary = joining.train(trainer, [], signals, filled.eval_every, filled.progress)
         trainer.close()
         trainer.mesh.close()
         return summary
@@ -63,25 +68,26 @@ def _build_member(
 ) -> tuple[Config, Trainer]:
     """Read the data as the run does, if it has begun, and make the trainer. Return the completed options, too."""
     if known is not None and known.description["caller"] == "command":
-        stored = known.description["options"]
-        if config.model not in ("auto", stored["model"]):  # else its data might be refused first
-            raise another_run(joining.path, Change.of(spelled("model", one) for one in (stored["model"], config.model)))
-        taken = {name: stored.get(name) for name in FROM_THE_RUN if getattr(config, name) is None}
-        taken |= {"global_batch": known.ledger.terms.batch} if (config.batch or config.global_batch) is None else {}
-        config = replace(config, **with_tuples(taken))
+        stored = with_tuples(known.description["options"])
+        for name in ("model", *(name for name in declarations(DataOptions) if name not in OF_A_FILE)):
+            if (own := getattr(config, name)) not in (None, "auto", stored.get(name)):  # before they read the data
+                raise another_run(joining.path, Change.of(spelled(name, one) for one in (stored.get(name), own)))
+        taken: dict[str, Any] = {name: stored.get(name) for name in FROM_THE_RUN if getattr(config, name) is None}
+        taken |= {"global_batch": known.ledger.rules.batch} if (config.batch or config.global_batch) is None else {}
+        config = replace(config, **taken)
     if config.is_published:
         from mpitrain.training.command.pretrained import with_model
 
         config = with_model(world, config, None, signals)
     samples = samples_for(world, config, None, known and known.schema, signals=signals)
     config, batch = sized_for(world, config, samples)
-    config = config.with_rate_for(batch if known is None else known.ledger.terms.batch)
+    config = config.with_rate_for(batch if known is None else known.ledger.rules.batch)
     trainer = build(world, replace(config, strategy="sync"), samples, device)
     joining.options = config = replace(config, global_batch=trainer.global_batch)
     return config, trainer
 
 
-def _furnish(config: Config, run: RunFolder) -> None:
+def _write_others(config: Config, run: RunFolder) -> None:
     """Write the options of a new run, and the files of its pretrained model."""
     run.write_config(config)
     if is_fetched(config):

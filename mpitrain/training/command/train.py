@@ -98,12 +98,14 @@ def run_training(
         folder.again = f"continue with --resume {folder.files.path}"
         folder.network = None if config.virtual is None else config.network or "flat"
         announcer = Announcer(config, new=folder.saved is None)
-        score, mode = _judge_of(trainer)
+        score = trainer.task._judged_by.key
+        mode: Literal["min", "max"] = "max" if trainer.task.higher_is_better(score) else "min"
+        stopping = [] if config.patience is None else [EarlyStopping(score, config.patience, mode=mode)]
         try:
             summary = fit(
                 trainer,
                 folder,
-                callbacks=[announcer, *stopping_of(config, trainer), KeepBest(score, mode=mode)],
+                callbacks=[announcer, *stopping, KeepBest(score, mode=mode)],
                 eval_every=config.eval_every,
                 save_every=config.save_every,
                 keep=config.keep,
@@ -202,18 +204,6 @@ def sized_for(
         most = math.ceil(EVALUATED_TOKENS / samples.shape[0])
         config = replace(config, eval_samples=most if most < samples.test_count else None)
     return config, batch
-
-
-def _judge_of(trainer: Trainer) -> tuple[str, Literal["min", "max"]]:
-    """Return the name of the result by which a run is judged, and which way is better."""
-    score = trainer.task._judged_by.key
-    return score, "max" if trainer.task.higher_is_better(score) else "min"
-
-
-def stopping_of(config: Config, trainer: Trainer) -> list[Callback]:
-    """Return the callback of --patience, if that is given."""
-    score, mode = _judge_of(trainer)
-    return [] if config.patience is None else [EarlyStopping(score, config.patience, mode=mode)]
 
 
 def _tokens_at_once(config: Config, samples: DescribedSamples) -> int:

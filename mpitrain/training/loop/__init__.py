@@ -2,7 +2,6 @@
 
 import logging
 from collections.abc import Mapping, Sequence
-from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -70,7 +69,7 @@ def fit(
         start: A checkpoint of another run, such as RUN/checkpoints/24. Until `path` has one of its own, the run goes
             on from there: with the optimiser's state and the order of the data. The other run is only read.
         join: Instead of `path`: a folder in which several jobs train one model, and come and go. The trainer's
-            strategy, "diloco" or "local", then says how the jobs meet. Its ranks train synchronously.
+            strategy, "diloco" or "local", then says how the jobs meet. Its ranks train synchronously from then on.
         settings: Your hyperparameters by name, as rank 0 has them. `mpitrain runs` and `report` show which differ
             between runs. A resume warns of those that have changed.
         callbacks: Code to run after steps and evaluations: see `mpitrain.callbacks`.
@@ -161,15 +160,15 @@ def _fit_joined(
     if other_folder is not None:
         raise UsageError("join=: expected no other folder and no start= with it, since it names the run", agreed=True)
     agreed(world, lambda: check_program(trainer, callbacks))
-    asked = replace(trainer.options, tensorboard=options.tensorboard, profile=options.profile)
-    joining = Joining(world, folder, agreed(world, lambda: rule_of(main.between_jobs or main.given.strategy, asked)))
+    of_fit = {name: getattr(options, name) for name in ("tensorboard", "profile", "keep", "save_every")}
+    making = main.between_jobs or main.given.strategy
+    joining = Joining(world, folder, agreed(world, lambda: rule_of(making, replace(trainer.options, **of_fit))))
+    joining.admit(trainer, joining.open(trainer, settings))
     if main.between_jobs is None:
         main.train_synchronously()
         trainer._connect()
     close_when_unused(world, trainer, trainer.resources.close, trainer.mesh)
-    with closing(trainer.batches):
-        joining.admit(trainer, joining.open(trainer, settings))
-        summary = joining.train(trainer, callbacks, signals, options.eval_every, options.progress)
+    summary = joining.train(trainer, callbacks, signals, options.eval_every, options.progress)
     return signals.leave(world) if summary is None else summary
 
 

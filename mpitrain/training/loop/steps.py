@@ -526,9 +526,9 @@ class TrainingLoop(Run):
     ) -> bool:
         """Do as `_call`. Return whether a callback has changed the model on any rank. Collective."""
         learners = list(self.trainer._learners.values()) if self._hooks.has_custom(hook) else []
-        before = list(map(_checksums_of, learners))
+        before = list(map(checksums_of, learners))
         self._call(hook, arguments, agreeing, **how)
-        return bool(learners) and first_rank(self.world, before != list(map(_checksums_of, learners))) is not None
+        return bool(learners) and first_rank(self.world, before != list(map(checksums_of, learners))) is not None
 
     def _first_step(self, asked: Asked) -> StepDone:
         """Take the first step, which the trials note, unless `on_start` may have changed it."""
@@ -697,7 +697,7 @@ class TrainingLoop(Run):
         return summary
 
 
-def _checksums_of(learner: BoundLearner) -> tuple[int, ...]:
+def checksums_of(learner: BoundLearner) -> tuple[int, ...]:
     """Return the checksums of this rank's parameters, its buffers, and the attributes of its custom layers."""
     attributes = [np.ascontiguousarray(one) for one in learner.attribute_weights().values()]
     return learner.writes.checksum_of_all(), checksum([learner.own_statistics(), *attributes])

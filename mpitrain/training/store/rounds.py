@@ -6,7 +6,7 @@
         manifest.json, schema.json
         NAME.250.here                 a member takes part, and needs 250 ms to answer
         NAME.5d41402a.change          its change of the weights; the name has the checksum
-        due                           some member has given its change, so the others should give theirs
+        9c1185a5.due                  a member with these data has given its change, so others with them follow
         closing.0                     some member is closing the round; only a hint, so that not all read all
         NAME.result/                  the next result, until it is renamed to checkpoints/13
 
@@ -21,6 +21,7 @@ import os
 import re
 import shutil
 import stat
+import time
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -55,7 +56,9 @@ FOUNDING = "founding"
 
 NAME = r"[\w-]{1,80}"
 HERE, CHANGE = re.compile(rf"({NAME})\.(\d{{1,9}})\.here"), re.compile(rf"({NAME})\.([0-9a-f]{{8}})\.change")
-DUE = "due"
+
+LATEST_LISTING = 70
+"""Seconds; by default, NFS trusts its cache of a folder for at most 60."""
 
 
 class Result(NamedTuple):
@@ -90,7 +93,7 @@ class Rounds:
     def _of(self, number: int) -> Path:
         return self.run.checkpoints / str(number)
 
-    def open(self) -> None:
+    def make_folder(self) -> None:
         """Make the folder if it is not there. Close it to users who cannot read what this process has read.
 
         The other members pass on what this one has learnt, so the modes of its own files would not do. A folder that
@@ -138,6 +141,21 @@ class Rounds:
             return max((int(name) for name in os.listdir(self.run.checkpoints) if name.isdecimal()), default=None)
         return None
 
+    def newest_result(self, has_begun: bool = False) -> Result | None:
+        """Return the newest result; None if the run has not begun. If it `has_begun`, wait until this host sees it."""
+        waited = 0.0  # not by the clock, since the job may be frozen meanwhile
+        while (number := self.newest()) is not None or has_begun:
+            if number is not None:
+                self._finish_founding()
+                if (result := self.result(number)) is not None:
+                    return result
+            is_unfinished = number is not None and _exists(self._of(number)) and not _exists(self._of(number + 1))
+            if is_unfinished or waited > LATEST_LISTING:
+                raise UsageError(f"{self.run.checkpoints}: expected results of rounds there; choose another folder")
+            time.sleep(0.1)  # the listing is late
+            waited += 0.1
+        return None
+
     def result(self, number: int) -> Result | None:
         """Return a result without its velocity; None if it has been deleted."""
         path = self._of(number)
@@ -159,8 +177,8 @@ class Rounds:
             return Result(number, found.origin, schema, arrays, notes.pop(LEDGER), notes, found.states)
         return None
 
-    def found(self, first: Result, frozen: Arrays, furnish: Callable[[RunFolder], None]) -> None:
-        """Begin the run with its `first` result, unless another job does so. `furnish` writes its other files."""
+    def create(self, first: Result, frozen: Arrays, write_others: Callable[[RunFolder], None]) -> None:
+        """Begin the run with its `first` result, unless another job does so. `write_others` writes its other files."""
         run = self.run
         try:
             run.check_unused()
@@ -178,7 +196,7 @@ class Rounds:
             sizes = _write(others.frozen, "0-{}.safetensors", frozen) if frozen else {}
             _write_result(draft / "0", first, {}, sizes)
             _write_file(others.metrics, [])
-            furnish(others)
+            write_others(others)
             self._share(draft, *draft.rglob("*"))
             _rename_unless_there(draft, run.checkpoints)
         except OSError as error:
@@ -186,7 +204,7 @@ class Rounds:
         finally:
             shutil.rmtree(draft, ignore_errors=True)
 
-    def finish_founding(self) -> None:
+    def _finish_founding(self) -> None:
         """Move the founder's other files to their places. Each member does so, since the founder may have died."""
         folder = self.run.checkpoints / FOUNDING
         with suppress(OSError):
@@ -195,7 +213,7 @@ class Rounds:
                     path.rename(self.run.path / path.name)
             folder.rmdir()
 
-    def close(self, base: Result, name: str, following: Callable[[Arrays, int], tuple[Result, Arrays]]) -> None:
+    def close_round(self, base: Result, name: str, following: Callable[[Arrays, int], tuple[Result, Arrays]]) -> None:
         """Make the result that follows `base`, unless another member has done so.
 
         `following` returns it with its velocity, given that of `base` and the oldest round that is not deleted.
@@ -247,7 +265,7 @@ class Rounds:
 
     # A round
 
-    def knock(self, number: int, name: str, pace: float) -> None:
+    def announce(self, number: int, name: str, pace: float) -> None:
         """Say that a member takes part in a round, and may need `pace` seconds to give its change."""
         self.mark(number, f"{name}.{round(1000 * pace)}.here")
 
@@ -258,18 +276,18 @@ class Rounds:
             return True
         return False
 
-    def is_due(self, number: int) -> bool:
-        """Return whether some member has given its change to a round."""
-        return _exists(self._of(number) / DUE)
+    def is_due(self, number: int, data: str) -> bool:
+        """Return whether a member with these `data` has given its change to a round."""
+        return _exists(self._of(number) / f"{data}.due")
 
     def give(self, number: int, name: str, arrays: Arrays, notes: Mapping[str, Any]) -> None:
-        """Write a member's change to a round."""
-        self.mark(number, DUE)  # first, so that all write at the same time
+        """Write a member's change to a round. Its `notes` name its "data"."""
+        self.mark(number, f"{notes['data']}.due")  # first, so that all write at the same time
         with self._unless_deleted(number):
             _write(self._of(number), f"{name}.{{}}.change", {**arrays, "run": _packed(notes)}, self._share)
 
     def presence(self, number: int) -> Presence:
-        """Return who has knocked in a round, and who has given a change."""
+        """Return the members that have announced themselves in a round, and the files of its changes."""
         found = Presence({}, {})
         with self._unless_deleted(number):
             for file in sorted(os.listdir(self._of(number))):
@@ -315,7 +333,11 @@ def _exists(path: Path) -> bool:
     """Return whether a file is there. To open its folder makes NFS ask the server, and not trust its cache."""
     with suppress(OSError):
         os.scandir(path.parent).close()
-    return os.path.lexists(path)
+    try:
+        path.lstat()
+    except OSError as error:  # after any other error it may be there, and a round must not pass for deleted
+        return error.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ESTALE)
+    return True
 
 
 def _packed(notes: Mapping[str, Any]) -> np.ndarray:
@@ -353,6 +375,7 @@ def _write_result(folder: Path, result: Result, velocity: Arrays, frozen: Mappin
     files |= _write(folder, "1-{}.safetensors", velocity) if velocity else {}
     origin = result.origin._replace(schema=f"{zlib.crc32(result.schema):08x}" if result.schema else "")
     content = {"format": FORMAT, **origin._asdict(), "samples": origin.samples and origin.samples._asdict()}
+    # This makes no parent of the folder again, which may have been deleted with its round.
     seal(folder, content | {"files": files, "frozen": dict(frozen)}, result.schema)
 
 

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from mpitrain.training.loop.joined.ledger import Ledger, Report, Terms, next_result, weights_of
+from mpitrain.training.loop.joined.ledger import Ledger, Report, Rules, effective_samples, next_result, weights_of
 from mpitrain.training.store.checkpoint import Origin
 from mpitrain.training.store.rounds import JOINED, Result, Rounds
 
@@ -14,11 +14,11 @@ def report(data="a", size=100, steps=4, batch=8):
 
 @pytest.fixture
 def rounds(tmp_path):
-    ledger = Ledger("run", Terms(4, 0.7, 0.9, 100, 0, 8), {"a": 100})
+    ledger = Ledger("run", Rules(4, 0.7, 0.9, 100, 0, 8), {"a": 100})
     first = Result(0, Origin(0, 1, 1, {JOINED: True}, None), b"", {"values/w": np.ones(3, np.float32)}, ledger.stored())
     rounds = Rounds(tmp_path)
-    rounds.found(first, {}, lambda run: None)
-    rounds.finish_founding()
+    rounds.create(first, {}, lambda run: None)
+    rounds.newest_result()
     return rounds
 
 
@@ -27,7 +27,7 @@ def close(rounds, changes, spoil=lambda files: None):
     for name, (change, notes) in changes.items():
         rounds.give(base.number, name, {"values/w": np.float32(change)}, vars(notes))
     spoil(files := rounds.presence(base.number).changes)
-    rounds.close(base, "closer", lambda velocity, oldest: next_result(base, velocity, oldest, files, 1.0, None))
+    rounds.close_round(base, "closer", lambda velocity, oldest: next_result(base, velocity, oldest, files, 1.0, None))
     return rounds.result(base.number + 1)
 
 
@@ -47,10 +47,12 @@ def test_data_sets_count_by_their_samples_however_many_members_have_them():
     assert weights_of(reports, by_samples=False) == pytest.approx({"x": 0.25, "y": 0.25, "z": 0.5})
 
 
-def test_a_fast_site_does_not_count_more_than_its_data():
-    """With small steps of SGD, a change is the steps times the gradient. The sum must follow the pooled gradient."""
-    weights = weights_of({"slow": report("a", 300, steps=2), "fast": report("b", 100, steps=20)})
-    assert 2 * weights["slow"] / (20 * weights["fast"]) == pytest.approx(300 / 100)
+def test_a_round_counts_as_the_samples_that_give_its_mean_the_same_variance():
+    reports = {"x": report("a", 300), "y": report("a", 300, steps=1), "z": report("b", 100)}
+    weights = weights_of(reports)
+    noise = np.random.default_rng(0)
+    means = sum(weights[name] * noise.normal(size=(20_000, one.samples)).mean(1) for name, one in reports.items())
+    assert effective_samples(reports, weights) == pytest.approx(1 / means.var(), rel=0.03)
 
 
 def flip_a_bit(files):

@@ -110,17 +110,39 @@ def test_other_data_get_the_normalisation_of_the_run_and_lengthen_it(tmp_path):
 def test_another_job_is_refused_by_the_difference(tmp_path, options, words):
     join(tmp_path, steps=1)
     before = sorted(tmp_path.rglob("*"))
+    own, others = (
+        trainer(**{name: one for name, one in options.items() if name != "callbacks"}),
+        options.get("callbacks"),
+    )
+    strategy = own.strategy
     with pytest.raises(UsageError, match=words):
-        join(tmp_path, **options)
+        mpitrain.fit(own, join=tmp_path, callbacks=others or ())
+    assert own.strategy is strategy
     assert sorted(tmp_path.rglob("*")) == before
 
 
 def test_members_may_differ_in_seed_batch_and_device_but_not_in_frozen_weights(tmp_path):
     join(tmp_path / "all", steps=1)
-    assert join(tmp_path / "all", seed=1, global_batch=8, device="emulated")["test_accuracy"] > 0.8
+    assert join(tmp_path / "all", seed=1, global_batch=8, device="emulated")["steps"] == (3 * 96 - 16) // 8
     join(tmp_path / "frozen", steps=1, freeze="0.*")
     with pytest.raises(UsageError, match="certain frozen weights, found others"):
         join(tmp_path / "frozen", seed=1, freeze="0.*")
+
+
+def test_a_member_whose_steps_reach_the_end_ends_the_run(tmp_path):
+    join(tmp_path, steps=18)
+    assert json.loads((tmp_path / "summary.json").read_text())["steps"] == 18
+
+
+@pytest.mark.parametrize("hook", ["on_start", "after_evaluation", "on_end"])
+def test_a_write_that_the_next_result_would_undo_is_refused(tmp_path, hook):
+    model = nn.Linear(4, 2)
+
+    def write(self, run, *results):
+        model.values["bias"][...] += 1
+
+    with pytest.raises(UsageError, match=f"{hook}: a callback has changed the model"):
+        join(tmp_path, callbacks=[type("Writer", (callbacks.Callback,), {hook: write})()], epochs=1, model=model)
 
 
 def test_the_two_kinds_of_runs_refuse_each_others_folders(tmp_path):
@@ -142,7 +164,7 @@ def test_a_damaged_result_is_named_with_the_way_on(tmp_path):
     for path in file.parent.iterdir():
         path.unlink()
     file.parent.rmdir()
-    assert join(tmp_path)["test_accuracy"] > 0.8
+    assert join(tmp_path)["steps"] == 18 - 6  # the changes to round 1 are still there
 
 
 @pytest.fixture

@@ -1,8 +1,11 @@
 """The protocol of a joined run, on a simulated clock."""
 
+import errno
 import json
 from collections import Counter
+from dataclasses import replace
 from itertools import pairwise
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -93,10 +96,10 @@ def test_only_one_member_reads_the_changes_of_a_round(tmp_path, members):
     for number in range(members):
         history.start(number / 100, 0.3)
     check(history.run())
-    changes = [path for job in history.jobs for path in job.read if path.suffix == ".change"]
+    changes = [path for job in history.jobs for path in set(job.read) if path.suffix == ".change"]
     assert len(changes) == len(set(changes)) >= 4 * members
     for job in history.jobs:
-        weights = Counter(path for path in job.read if path.name.startswith("0-"))
+        weights = Counter(path for path in job.read if path.name.startswith("0-") and path.parent.name != "0")
         assert max(weights.values()) <= 2  # for its header, and for its numbers
 
 
@@ -105,3 +108,38 @@ def test_old_rounds_are_deleted(tmp_path):
     history.start(0, 0.1)
     check(history.run())
     assert sorted(int(path.name) for path in (tmp_path / "checkpoints").iterdir()) == [9, 10, 11]
+
+
+def test_a_small_fast_site_neither_cuts_a_large_one_short_nor_uses_up_its_epochs(tmp_path):
+    history = History(tmp_path, 200, every=10)
+    history.ledger = replace(history.ledger, sizes={"data": 200, "small": 4})
+    large = history.start(0, 0.5)
+    history.start(0.7, 0.01, data="small")
+    history.run()
+    assert sum(steps_in_rounds(history, large)) >= 190
+    assert steps_in_rounds(history, large)[1:-3] == [10] * (len(history.results) - 5)
+
+
+def test_a_member_that_reads_for_longer_than_a_round_takes_part(tmp_path):
+    history = History(tmp_path, 100)
+    history.start(0, 0.3)
+    distant = history.start(1, 0.3)
+    history.fault = lambda job, call: history.sleep(0.5) if job is distant and call == "read" else None
+    check(history.run())
+    assert all(steps_in_rounds(history, distant)[-6:-2])
+
+
+def test_a_round_whose_deletion_fails_keeps_the_later_ones(tmp_path, monkeypatch):
+    """Else a frozen closer of that round could give the next one a second result."""
+    real = Path.lstat
+
+    def lstat(path):
+        if path == tmp_path / "checkpoints/1":
+            raise OSError(errno.EIO, "Input/output error")
+        return real(path)
+
+    history = History(tmp_path, 8, every=1)
+    history.fault = lambda job, call: monkeypatch.setattr(Path, "lstat", lstat) if history.results[2:] else None
+    history.start(0, 0.1)
+    check(history.run())
+    assert (tmp_path / "checkpoints/2/manifest.json").exists()

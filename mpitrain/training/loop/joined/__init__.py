@@ -38,7 +38,7 @@ from mpitrain.training.description.options import Options
 from mpitrain.training.loop.callbacks import Callback
 from mpitrain.training.loop.display import terminal
 from mpitrain.training.loop.joined.admission import read_as_in_run, refuse_differences
-from mpitrain.training.loop.joined.ledger import Ledger, Report, Terms
+from mpitrain.training.loop.joined.ledger import Ledger, Report, Rules
 from mpitrain.training.loop.joined.member import Member
 from mpitrain.training.loop.joined.worker import TrainerWorker, arrays_of
 from mpitrain.training.loop.signals import Signals
@@ -50,9 +50,6 @@ from mpitrain.training.store.run_folder import RunFolder, write_whole
 from mpitrain.training.store.summary_file import merge_summaries, summary_json
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.world import World
-
-LATEST_LISTING = 70
-"""Seconds; by default, NFS trusts its cache of a folder for at most 60."""
 
 
 class Known(NamedTuple):
@@ -79,18 +76,15 @@ class Joining:
         self.name = from_rank_0(world, _new_name)
         self._base: Result | None = None
 
-    def look(self) -> Known | None:
-        """Read the newest result. Return what the run is; None if it has not begun."""
+    def look(self, has_begun: bool = False) -> Known | None:
+        """Read the newest result, as `Rounds.newest_result` does. Return what the run is; None if it has not begun."""
 
         def read_newest() -> list[Any] | None:
-            while (number := self.rounds.newest()) is not None:
-                self.rounds.finish_founding()
-                if (base := self.rounds.result(number)) is not None:
-                    self._base, form = base, base.origin.samples
-                    return [base.origin.description, base.schema.decode(), form and form._asdict(), base.ledger]
-                if self.rounds.newest() == number:
-                    raise UsageError(f"{self.path}: checkpoints/{number} is not whole; choose another folder")
-            return None
+            self._base = base = self.rounds.newest_result(has_begun)
+            if base is None:
+                return None
+            form = base.origin.samples
+            return [base.origin.description, base.schema.decode(), form and form._asdict(), base.ledger]
 
         if (found := from_rank_0(self.world, read_newest)) is None:
             return None
@@ -99,32 +93,22 @@ class Joining:
         return Known(description, Schema.from_json(schema) if schema else None, form, Ledger.of(ledger))
 
     def open(
-        self, trainer: BaseTrainer, settings: Any = None, furnish: Callable[[RunFolder], None] = lambda run: None
+        self, trainer: BaseTrainer, settings: Any = None, write_others: Callable[[RunFolder], None] = lambda _: None
     ) -> Known:
-        """Begin the run with this trainer's model, unless it has begun. `furnish` writes more files of a new one."""
+        """Begin the run with this trainer's model, unless it has begun. `write_others` adds files to a new one."""
         for barriers in gathered_values(self.world, sorted(NOTED)):  # other ranks may have read other files
             NOTED.update(map(Barrier._make, barriers))
-        self._on_rank_0(self.rounds.open)
+        from_rank_0(self.world, self.rounds.make_folder)
         if (known := self.look()) is None:
-            terms, about, arrays = self._terms(trainer), self._about(trainer), arrays_of(trainer)
-            self._on_rank_0(lambda: self._found(trainer, terms, about, arrays, settings, furnish))
-            known = self._look_until_founded()
+            rules, about, arrays = self._rules(trainer), self._about(trainer), arrays_of(trainer)
+            from_rank_0(self.world, lambda: self._found(trainer, rules, about, arrays, settings, write_others))
+            known = self.look(has_begun=True)
+            assert known is not None
         return known
 
-    def _look_until_founded(self) -> Known:
-        """Wait until this host sees the run, which another job may have founded."""
-        for _ in range(LATEST_LISTING):
-            if (known := self.look()) is not None:
-                return known
-            time.sleep(1)
-        raise UsageError(f"{self.path}: checkpoints/ has other files than results; choose another folder", agreed=True)
-
-    def _on_rank_0(self, action: Callable[[], None]) -> None:
-        agreed(self.world, lambda: action() if self.world.rank == 0 else None)
-
-    def _terms(self, trainer: BaseTrainer) -> Terms:
+    def _rules(self, trainer: BaseTrainer) -> Rules:
         options, frozen = trainer.options, (piece.array for _, piece in trainer.replica.frozen.pieces())
-        return Terms(
+        return Rules(
             **self._rule,
             epochs=options.epochs or 1,
             schedule_steps=options.schedule_steps or 0,
@@ -141,15 +125,15 @@ class Joining:
     def _found(
         self,
         trainer: BaseTrainer,
-        terms: Terms,
+        rules: Rules,
         about: Report,
         arrays: Mapping[str, np.ndarray],
         settings: Any,
-        furnish: Callable[[RunFolder], None],
+        write_others: Callable[[RunFolder], None],
     ) -> None:
         """Write the first result, on rank 0."""
-        end = 2 * terms.every
-        ledger = Ledger(self.name, terms, {about.data: about.size})
+        end = 2 * rules.every
+        ledger = Ledger(self.name, rules, {about.data: about.size})
         ledger = replace(ledger, cursors={about.order: end}, tickets={self.name: (0, end)})
         description = stored(trainer.description, self.options) | {JOINED: True}
         origin = Origin(0, 1, 1, description, trainer.form, about.data)
@@ -159,16 +143,16 @@ class Joining:
         notes = {"inputs": notes_on(trainer.model).input_shapes}
         frozen = {f"{FROZEN}/{name}": one.array.reshape(one.shape) for name, one in trainer.replica.frozen.pieces()}
 
-        def write_others(run: RunFolder) -> None:
+        def write_all(run: RunFolder) -> None:
             experiment.write(run)
-            furnish(run)
+            write_others(run)
 
-        self.rounds.found(Result(0, origin, schema, arrays, ledger.stored(), notes), frozen, write_others)
+        self.rounds.create(Result(0, origin, schema, arrays, ledger.stored(), notes), frozen, write_all)
 
     def admit(self, trainer: BaseTrainer, known: Known) -> None:
         """Raise `UsageError` unless the trainer is one of the run. Give a program's samples the run's normalisation."""
-        own = stored(trainer.description, self.options), self._terms(trainer)
-        agreed(self.world, lambda: refuse_differences(self.path, known.description, known.ledger.terms, *own))
+        own = stored(trainer.description, self.options), self._rules(trainer)
+        agreed(self.world, lambda: refuse_differences(self.path, known.description, known.ledger.rules, *own))
         if self._about(trainer).data == next(iter(known.ledger.sizes)):
             return
         if trainer.options.class_weights == "balanced":
@@ -193,7 +177,7 @@ class Joining:
     ) -> dict[str, Any] | None:
         """Take part until the run ends or this member leaves. Return its summary; None if a signal has ended it."""
         world, began, whole = self.world, time.monotonic(), os.path.abspath(self.path)
-        known = self.look()
+        known = self.look(has_begun=True)
         assert known is not None
         worker = TrainerWorker(trainer, self.rounds.run, callbacks, signals, known.ledger)
         member = Member(world, self.rounds, self.name, self._about(trainer), worker, self._base, eval_every)
@@ -221,7 +205,7 @@ class Joining:
         summary |= {"member": {"name": self.name, "rounds": member.counted, "share_in_steps": in_steps / seconds}}
         summary |= {} if worker.stopped is None else {"stopped": worker.stopped}
         if has_ended:
-            self._on_rank_0(lambda: self._write_end(trainer, member, summary, worker.summary))
+            from_rank_0(self.world, lambda: self._write_end(trainer, member, summary, worker.summary))
         if world.rank == 0 and progress != "none":
             show(terminal(progress), summary, str(self.path), trainer.task)
         return merge_summaries(summary, worker.summary) | {"folder": str(self.path)}
@@ -255,7 +239,7 @@ def with_tuples(values: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _greeting(name: str, ledger: Ledger) -> str:
-    """Say what a member finds."""
+    """Return the line with which a member starts: whether it begins the run, joins it, or finds it ended."""
     if ledger.has_ended:
         return f"the run has ended at step {ledger.step}: there is nothing left to do"
     if ledger.run == name:

@@ -14,10 +14,10 @@ from mpitrain.parallel.strategies.catalogue import STRATEGIES
 from mpitrain.parallel.strategies.maker import Maker
 from mpitrain.training.description.changes import Change, StoredRun, changes
 from mpitrain.training.description.fields import declarations
-from mpitrain.training.description.options import FileOptions, Options
+from mpitrain.training.description.options import DataOptions, Options
 from mpitrain.training.description.words import OF_THE_EXCHANGE
 from mpitrain.training.loop.callbacks import Callback, KeepBest
-from mpitrain.training.loop.joined.ledger import Terms
+from mpitrain.training.loop.joined.ledger import Rules
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.weights.initial import schema_of_data
 from mpitrain.training.weights.matching import Matching
@@ -29,13 +29,16 @@ RULE = ("every", "outer_lr", "momentum")
 
 NOT_WITH_JOIN = (
     "compress", "topology", "non_iid", "average", "reproducible", "shard", "weights", "tensorboard", "profile",
+    "keep", "save_every", "patience",
 )  # fmt: skip
 
 PER_MEMBER = frozenset((
-    *declarations(FileOptions), "ignore", "categories", "data", "batch", "global_batch", "seed", "eval_samples",
-    "init_weights", "reinitialise", "replica_weights",
+    *declarations(DataOptions), "data", "batch", "global_batch", "seed", "eval_samples", "init_weights", "reinitialise",
+    "replica_weights",
 ))  # fmt: skip
-"""The options that make another run for a resume, but in which members may differ. `Terms` has the last one."""
+"""The options of a description that are not compared. command/joining.py compares the first, and `Rules` the last."""
+
+NO_SURVIVING = "--survive: expected none with --join; a job that has failed can join again"
 
 
 def rule_of(making: Maker, options: Options) -> dict[str, Any]:
@@ -47,13 +50,13 @@ def rule_of(making: Maker, options: Options) -> dict[str, Any]:
     if options.mesh == "auto" or any(size > 1 for side, size in options.sides.items() if side != "data"):
         raise UsageError(f"{spelled('mesh', options.mesh)}: expected only data parallel ranks with {join}; omit it")
     if current_attempt() is not None:
-        raise UsageError(f"--survive: expected none with {join}; a job that has failed can join again")
+        raise UsageError(NO_SURVIVING)
     kind = next((name for name in OUTER if making.kind is STRATEGIES[name]), None)
     if kind is None:
         expected = f"{spelled('strategy', 'diloco')} or {spelled('strategy', 'local')}"
         raise UsageError(f"{join}: jobs meet once in many steps, so expected {expected}; add one of these")
     for name in making.arguments.keys() - {*RULE, *OF_THE_EXCHANGE}:
-        raise UsageError(f"{kind}({name}=...): expected none with {join}, where a round has the whole model; omit it")
+        raise UsageError(f"{kind}({name}=...): expected none with {join}; omit it")
     parameters = inspect.signature(making.kind).parameters
     defaults = {name: parameters[name].default for name in RULE if name in parameters} | OUTER[kind]
     return {name: making.arguments.get(name, defaults[name]) for name in RULE}
@@ -69,9 +72,9 @@ def check_program(trainer: BaseTrainer, callbacks: Sequence[Callback]) -> None:
         raise UsageError("KeepBest: expected none with join=, since each member has its own results; omit it")
 
 
-def refuse_differences(path: Path, theirs: StoredRun, terms: Terms, own: StoredRun, own_terms: Terms) -> None:
+def refuse_differences(path: Path, theirs: StoredRun, rules: Rules, own: StoredRun, own_rules: Rules) -> None:
     """Raise `UsageError` for the first thing in which this job differs from the run in `path`."""
-    found = [*changes(_common(theirs), _common(own)), *_term_changes(terms, own_terms)]
+    found = [*changes(_common(theirs), _common(own)), *_rule_changes(rules, own_rules)]
     if found:
         raise another_run(path, found[0])
 
@@ -89,7 +92,7 @@ def _common(run: StoredRun) -> StoredRun:
     return {**run, "options": {name: value for name, value in run["options"].items() if name not in PER_MEMBER}}
 
 
-def _term_changes(theirs: Terms, own: Terms) -> Iterator[Change]:
+def _rule_changes(theirs: Rules, own: Rules) -> Iterator[Change]:
     both = theirs, own
     for name in RULE:
         if getattr(theirs, name) != getattr(own, name):

@@ -1,15 +1,14 @@
 """What closing a round computes: the weight of each change, the outer step, and the ledger of the next result.
 
 Members with the same data count by the samples that they have trained on. Data sets count by their sizes, as in FedAvg.
-A change grows with its steps, so the weight of a data set is also divided by the steps that its members have taken.
-Else a fast site would count more than its data (Wang et al., Tackling the objective inconsistency problem in
-heterogeneous federated optimization, NeurIPS 2020). The weights add up to 1, so no change is amplified.
+So the samples of a small data set bring the run less far: a round counts as many samples as would give one mean
+gradient the same variance (the effective sample size of Kish, Survey sampling, 1965).
 """
 
 import json
 import math
 import time
-from collections import defaultdict
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -27,7 +26,7 @@ from mpitrain.training.store.rounds import Arrays, Result, open_change
 VALUES, VELOCITY = "values/", "velocity/"
 
 
-class Terms(NamedTuple):
+class Rules(NamedTuple):
     """What all members of a run agree on, besides its description.
 
     A round has at most `every` steps of a member. `epochs` are passes over the data of all; `schedule_steps`, unless it
@@ -90,10 +89,11 @@ class Ledger:
 
     Attributes:
         run: A random name of the run.
-        terms: Its terms.
+        rules: Its rules.
         sizes: The training samples of each data set that has taken part, by its checksum.
-        samples: The samples that all members have trained on.
+        samples: The `effective_samples` of all rounds.
         seconds: The time of all rounds.
+        sharing: The samples of the latest round, over those of its busiest member.
         cursors: For each `Report.order`, the first batch that no member has got.
         tickets: The first and the end of the batches that a member gets now. It has all whose changes have counted.
         expected: For each member that is to come to the next round, its pace and its steps so far.
@@ -107,10 +107,11 @@ class Ledger:
     """
 
     run: str
-    terms: Terms
+    rules: Rules
     sizes: Mapping[str, int]
     samples: int = 0
     seconds: float = 0.0
+    sharing: float = 1.0
     cursors: Mapping[str, int] = field(default_factory=dict)
     tickets: Mapping[str, tuple[int, int]] = field(default_factory=dict)
     expected: Mapping[str, tuple[float, int]] = field(default_factory=dict)
@@ -126,11 +127,11 @@ class Ledger:
     @classmethod
     def of(cls, stored: Mapping[str, Any]) -> "Ledger":
         """Return the ledger of which `stored` has made these plain values."""
-        return cls(**{**stored, "terms": Terms(**stored["terms"])})
+        return cls(**{**stored, "rules": Rules(**stored["rules"])})
 
     def stored(self) -> dict[str, Any]:
         """Return the ledger in plain values."""
-        return {**vars(self), "terms": self.terms._asdict()}
+        return {**vars(self), "rules": self.rules._asdict()}
 
     @property
     def pool(self) -> int:
@@ -140,19 +141,19 @@ class Ledger:
     @property
     def total(self) -> int:
         """The samples after which the run ends."""
-        return self.terms.schedule_steps * self.terms.batch or self.terms.epochs * self.pool
+        return self.rules.schedule_steps * self.rules.batch or self.rules.epochs * self.pool
 
     @property
     def steps(self) -> int:
         """The length of the schedule."""
-        return self.terms.schedule_steps or self.terms.epochs * math.ceil(self.pool / self.terms.batch)
+        return self.rules.schedule_steps or self.rules.epochs * math.ceil(self.pool / self.rules.batch)
 
     def step_at(self, samples: int) -> int:
         """Return the step of the schedule that follows so many `samples`, from 0."""
-        if self.terms.schedule_steps:
-            return min(self.steps, samples // self.terms.batch)
+        if self.rules.schedule_steps:
+            return min(self.steps, samples // self.rules.batch)
         epochs, rest = divmod(samples, self.pool)
-        return min(self.steps, epochs * math.ceil(self.pool / self.terms.batch) + rest // self.terms.batch)
+        return min(self.steps, epochs * math.ceil(self.pool / self.rules.batch) + rest // self.rules.batch)
 
     @property
     def step(self) -> int:
@@ -172,11 +173,16 @@ class Ledger:
 def weights_of(reports: Mapping[str, Report], by_samples: bool = True) -> dict[str, float]:
     """Return the weight of each member's change. Without `by_samples`, all data sets count equally."""
     trained = {name: one for name, one in reports.items() if one.samples}
-    work = defaultdict[str, float](float)
+    of_data = Counter[str]()
     for one in trained.values():
-        work[one.data] += one.samples * one.steps
-    raw = {name: (one.size if by_samples else 1) * one.samples / work[one.data] for name, one in trained.items()}
+        of_data[one.data] += one.samples
+    raw = {name: (one.size if by_samples else 1) * one.samples / of_data[one.data] for name, one in trained.items()}
     return {name: one / sum(raw.values()) for name, one in raw.items()}
+
+
+def effective_samples(reports: Mapping[str, Report], weights: Mapping[str, float]) -> int:
+    """Return how many samples a round counts as. With one data set, these are all that members have trained on."""
+    return round(1 / sum(weight**2 / reports[name].samples for name, weight in weights.items())) if weights else 0
 
 
 def _report_in(change: Arrays, base: Arrays) -> Report:
@@ -224,9 +230,9 @@ def next_result(
             left_out[name] = "its file is damaged, or cannot be read"
         except FAULTS as error:
             left_out[name] = str(error)
-    weights = weights_of(reports, before.terms.by_samples)
-    arrays, velocity = _moved(base.arrays, velocity, changes, weights, before.terms)
-    ledger = _following(before, reports, seconds, eval_every)
+    weights = weights_of(reports, before.rules.by_samples)
+    arrays, velocity = _moved(base.arrays, velocity, changes, weights, before.rules)
+    ledger = _following(before, reports, weights, seconds, eval_every)
     lines = [*_evaluation(before, ledger), *_events(before, ledger, reports, left_out)]
     if weights:
         heaviest = reports[max(weights, key=weights.__getitem__)]
@@ -243,7 +249,7 @@ def next_result(
 
 
 def _moved(
-    base: Arrays, velocity: Arrays, changes: Mapping[str, Arrays], weights: Mapping[str, float], terms: Terms
+    base: Arrays, velocity: Arrays, changes: Mapping[str, Arrays], weights: Mapping[str, float], rules: Rules
 ) -> tuple[Arrays, Arrays]:
     """Return the arrays and the velocity after the outer step. Attributes of layers are the heaviest member's."""
     if not weights:
@@ -256,20 +262,22 @@ def _moved(
     for key in (key for key in means if key.startswith(VALUES)):
         start, place = base[key].copy(), VELOCITY + key.removeprefix(VALUES)
         own = velocities[place] = velocity[place] if velocity else np.zeros_like(start)
-        outer_step(start.reshape(-1), own.reshape(-1), means[key].reshape(-1), terms.outer_lr, terms.momentum)
+        outer_step(start.reshape(-1), own.reshape(-1), means[key].reshape(-1), rules.outer_lr, rules.momentum)
         means[key] = start
     attributes = {key: heaviest[key] for key in heaviest if key.startswith(f"{LAYERS}/")}
-    return means | attributes, velocities if terms.momentum else {}
+    return means | attributes, velocities if rules.momentum else {}
 
 
-def _following(before: Ledger, reports: Mapping[str, Report], seconds: float, eval_every: int | None) -> Ledger:
+def _following(
+    before: Ledger, reports: Mapping[str, Report], weights: Mapping[str, float], seconds: float, eval_every: int | None
+) -> Ledger:
     """Return the ledger after a round with these `reports`, but for its lines."""
     cursors, tickets = dict(before.cursors), {}
     for name, one in reports.items():
         first = cursors.get(one.order, 0)
         tickets[name], cursors[one.order] = (first, first + one.wants), first + one.wants
-    samples = sum(one.samples for one in reports.values())
-    loss = sum(one.samples * one.means.get("loss", 0.0) for one in reports.values())
+    samples = effective_samples(reports, weights)
+    loss = samples * sum(weight * reports[name].means.get("loss", 0.0) for name, weight in weights.items())
     so_far = (0.0, 0, 0.0) if before.evaluates else before.trained
     has_ended = before.samples >= before.total  # the round has only evaluated
     after = replace(
@@ -277,6 +285,7 @@ def _following(before: Ledger, reports: Mapping[str, Report], seconds: float, ev
         sizes=before.sizes if has_ended else {**before.sizes, **{one.data: one.size for one in reports.values()}},
         samples=before.samples + samples,
         seconds=before.seconds + (seconds if samples else 0.0),
+        sharing=samples / max(one.samples for one in reports.values()) if samples else before.sharing,
         cursors=cursors,
         tickets=tickets,
         expected={
@@ -288,7 +297,7 @@ def _following(before: Ledger, reports: Mapping[str, Report], seconds: float, ev
         trained=(so_far[0] + loss, so_far[1] + samples, so_far[2] + seconds),
         scores=_pooled(reports) if before.evaluates else before.scores,
     )
-    period = eval_every or math.ceil(after.pool / after.terms.batch)
+    period = eval_every or math.ceil(after.pool / after.rules.batch)
     is_due = after.step // period > after.step_at(before.samples) // period or after.samples >= after.total
     kind = "epoch" if eval_every is None or after.samples >= after.total else "evaluation"
     return replace(after, evaluates=kind if is_due and not has_ended else "")
@@ -317,10 +326,11 @@ def _events(before: Ledger, after: Ledger, reports: Mapping[str, Report], left_o
     """Yield a line for each member that has come or gone in a round."""
     events = [f"{name} is left out: {why}" for name, why in left_out.items()]
     for name, one in reports.items():
-        if name not in before.expected:
+        if name not in before.expected and (one.steps or not one.leaves):
             events.append(f"{name} joins, with {counted(one.ranks, 'rank')} and {counted(one.size, 'sample')}")
     for name in sorted({*before.expected, *reports} - {*after.expected, *left_out}):
         steps = before.expected.get(name, (0.0, 0))[1] + (reports[name].steps if name in reports else 0)
-        events.append(f"{name} {'leaves' if name in reports else 'is missing'} after {counted(steps, 'step')}")
+        if steps:
+            events.append(f"{name} {'leaves' if name in reports else 'is missing'} after {counted(steps, 'step')}")
     for event in events:
         yield before.line("member", event=event, time=time.time())

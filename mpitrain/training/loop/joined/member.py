@@ -3,9 +3,10 @@
     fast member    step step step step | give | step | take the result
     slow member    s t e p   s t e p     | give, close | take the result
 
-The first member that has taken all steps of a round gives its change. Then the others give theirs, with the steps that
-they have. Whoever sees that all have come closes the round; so does whoever has waited until its deadline. Meanwhile a
-member takes a few more steps, which count in the next round, as in Streaming DiLoCo.
+The first member that has taken all steps of a round gives its change. Then the others with the same data give theirs,
+with the steps that they have. Members with other data go on: cut short, their data would count too little. Whoever sees
+that all have come closes the round; so does whoever has waited until its deadline. Meanwhile a member takes a few more
+steps, which count in the next round, as in Streaming DiLoCo.
 
 Only rank 0 touches the folder. It tells the other ranks what to do next.
 """
@@ -24,7 +25,7 @@ from typing import Any, Protocol
 import numpy as np
 
 from mpitrain.base.messages.log import logger
-from mpitrain.engines.agreement import agreed, from_rank_0
+from mpitrain.engines.agreement import from_rank_0, text_of
 from mpitrain.errors import UsageError
 from mpitrain.training.loop.joined.ledger import VALUES, Ledger, Report, next_result
 from mpitrain.training.store.rounds import Arrays, Result, Rounds
@@ -70,7 +71,7 @@ class Worker(Protocol):
 
 
 class Next(IntEnum):
-    """What rank 0 has found in the folder."""
+    """What rank 0 has found in the folder: nothing new, that the change is due, or a newer result."""
 
     NOTHING = 0
     DUE = 1
@@ -108,7 +109,7 @@ class Member:
         self._ticket = self._next_ticket()
         self._steps: list[tuple[int, Mapping[str, float]]] = []  # that are in no change yet
         self._carried: Arrays = {}  # how those have moved the model that were taken before `base` came
-        self._step_seconds, self._giving_seconds = deque([0.0], 5), deque([0.0], 3)
+        self._step_seconds, self._giving_seconds, self._reading_seconds = (deque([0.0], count) for count in (5, 3, 3))
         self._has_stepped = self._is_leaving = self.has_evaluated_last = False
         self._looked = -math.inf
         self._left_out = self.counted = 0
@@ -118,24 +119,24 @@ class Member:
         self._load(with_carried=False)
         has_left = False
         while not (self.ledger.has_ended or has_left):
-            has_left = self._take_round()
+            has_left = self._take_round() and self.ledger.samples < self.ledger.total  # else it helps to end the run
         self._load(with_carried=False)
         return self.ledger.has_ended
 
     def _take_round(self) -> bool:
         """Take part in the round that starts from `base`, and take a later result. Return True if it was the last."""
         ledger, self._began = self.ledger, time.monotonic()
-        self._has_knocked = self.name in ledger.expected and not ledger.evaluates
+        self._is_announced = self.name in ledger.expected and not ledger.evaluates
         scores: Mapping[str, float] = {}
-        if ledger.evaluates and not self._is_leaving:
-            self._on_rank_0(partial(self._knock, 1 + self._about.held_out / self._about.batch))
+        if ledger.evaluates and (ledger.samples >= ledger.total or not self._is_leaving):
+            from_rank_0(self.world, partial(self._announce, evaluates=True))
             self._load(with_carried=False)
             scores = self.worker.evaluate(ledger)
             self.has_evaluated_last = ledger.samples >= ledger.total
         self._load(with_carried=True)
 
-        sharing = len({self.name, *ledger.expected})
-        quota = min(ledger.terms.every, math.ceil((ledger.total - ledger.samples) / (sharing * self._about.batch)))
+        left = (ledger.total - ledger.samples) / ledger.sharing  # this member's share of the samples
+        quota = min(ledger.rules.every, math.ceil(left / self._about.batch))
         found = self._ask(self._look)
         while len(self._steps) < quota and not self._is_leaving:
             if found is Next.RESULT or (found is Next.DUE and self._steps):
@@ -148,7 +149,7 @@ class Member:
 
         leaves, given = self._is_leaving, sum(samples for samples, _ in self._steps)
         sent = self._give(scores)
-        spare_steps = ledger.terms.every // OVERLAP if ledger.samples + sharing * given < ledger.total else 0
+        spare_steps = ledger.rules.every // OVERLAP if given < left else 0
         while self._ask(self._wait) is not Next.RESULT:
             if len(self._steps) < spare_steps and not self._is_leaving:
                 self._step(given)
@@ -158,7 +159,7 @@ class Member:
         return leaves
 
     def _ask(self, look: Callable[[], Next]) -> Next:
-        """Return what rank 0 finds by a `look`, and learn whether any rank wants to leave."""
+        """Let rank 0 `look` into the folder, and return what it finds. Learn whether any rank wants to leave."""
         found, fault = Next.NOTHING, None
         if self.world.rank == 0 and time.monotonic() - self._looked >= self._pause:
             self._looked = time.monotonic()
@@ -169,12 +170,9 @@ class Member:
         own = np.array([found, self.worker.wants_to_leave, fault is not None], np.int32)
         number, leaves, has_failed = (self.world.allreduce(own, "max") if self.world.size > 1 else own).tolist()
         if has_failed:
-            self._on_rank_0(partial(_raise, fault))
+            raise UsageError(text_of(self.world, str(fault)), agreed=True)
         self._is_leaving |= bool(leaves)
         return Next(number)
-
-    def _on_rank_0(self, action: Callable[[], None]) -> None:
-        agreed(self.world, lambda: action() if self.world.rank == 0 else None)
 
     # Steps
 
@@ -183,23 +181,28 @@ class Member:
         return self._tickets.popleft() if self._tickets else self._spare
 
     def _step(self, given: int) -> None:
-        """Take a step. The schedule assumes that the others have as many samples as this member has, or has `given`."""
+        """Take a step. The schedule assumes that the others keep up with this member's samples, also those `given`."""
         began, own = time.monotonic(), given + sum(samples for samples, _ in self._steps)
         tickets = self._ticket, self._next_ticket()
         self._ticket = tickets[1]
-        samples = self.ledger.samples + own * len({self.name, *self.ledger.expected})
+        samples = self.ledger.samples + int(own * self.ledger.sharing)
         self._steps.append(self.worker.take_step(self.ledger, samples, tickets))
         self._step_seconds.append(time.monotonic() - began)
         self._has_stepped = True
 
-    def _pace(self, steps: float = 1) -> float:
-        """Return the seconds for so many `steps` and a change. A time for which the job was frozen does not count."""
-        giving = statistics.median_low(self._giving_seconds)
-        return min(SLOWEST, steps * statistics.median_high(self._step_seconds) + giving)
+    def _seconds(self, steps: float) -> float:
+        """Return the time to read a result, take some `steps` and write a change, but for freezes of the job."""
+        files = statistics.median_low(self._giving_seconds) + statistics.median_low(self._reading_seconds)
+        return min(SLOWEST, steps * statistics.median_high(self._step_seconds) + files)
+
+    def _pace(self, evaluates: bool = False) -> float:
+        """Return the seconds by which others reckon their deadline. Those with other data wait for a whole round."""
+        steps = self.ledger.rules.every / 2 if self.ledger.sizes.keys() != {self._about.data} else 1
+        return self._seconds(steps + (self._about.held_out / self._about.batch if evaluates else 0))
 
     @property
     def _pause(self) -> float:
-        return min(LONGEST, max(QUICKEST, self._pace(self.ledger.terms.every) / LOOKS))
+        return min(LONGEST, max(QUICKEST, self._seconds(self.ledger.rules.every) / LOOKS))
 
     def _give(self, scores: Mapping[str, float]) -> Arrays:
         """Write the change of the steps so far. Return the model that it leads to."""
@@ -211,7 +214,7 @@ class Member:
             self._about,
             steps=len(steps),
             samples=sum(samples for samples, _ in steps),
-            wants=0 if self._is_leaving else max(0, 2 * self.ledger.terms.every - len(self._tickets)),
+            wants=0 if self._is_leaving else max(0, 2 * self.ledger.rules.every - len(self._tickets)),
             pace=self._pace(),
             means={name: mean for name, mean in means.items() if math.isfinite(mean)},
             scores={name: score for name, score in scores.items() if math.isfinite(score)},
@@ -223,7 +226,7 @@ class Member:
             change = {key: start[key] - array if key.startswith(VALUES) else array for key, array in sent.items()}
             self.rounds.give(self.base.number, self.name, change, vars(report))
 
-        self._on_rank_0(write)
+        from_rank_0(self.world, write)
         self._given_at, self._looked = time.monotonic(), -math.inf
         self._giving_seconds.append(self._given_at - began)
         self._lists_at = self._given_at
@@ -265,14 +268,18 @@ class Member:
             logger.warning("round %d: the change of %s is left out: %s", self.base.number, name, why)
         return rounds, self.base.ledger
 
-    def _knock(self, steps: float = 1) -> None:
-        self.rounds.knock(self.base.number, self.name, self._pace(steps))
-        self._has_knocked = self._has_stepped  # else it does not know its pace yet
+    def _announce(self, evaluates: bool = False) -> None:
+        self.rounds.announce(self.base.number, self.name, self._pace(evaluates))
+        self._is_announced = self._has_stepped  # else it does not know its pace yet
 
-    def _has_newer(self) -> bool:
-        """Read a newer result, if there is one."""
-        number = self.rounds.newest()
-        found = None if number in (None, self.base.number) else self.rounds.result(number or 0)
+    def _has_newer(self, has_given: bool = True) -> bool:
+        """Read a newer result, if there is one. A member that it cannot expect says first that it is coming."""
+        number, found, began = self.rounds.newest(), None, time.monotonic()
+        if number is not None and number != self.base.number:
+            if number > self.base.number + has_given:
+                self.rounds.announce(number, self.name, self._pace())
+            found = self.rounds.result(number)
+            self._reading_seconds.append(time.monotonic() - began)
         if number is None or (found is not None and found.ledger["run"] != self.ledger.run):
             raise UsageError(f"{self.rounds.run.path}: the run was removed or replaced; start this job again")
         if found is not None and found.number > self.base.number:
@@ -280,12 +287,12 @@ class Member:
         return self._newer is not None
 
     def _look(self) -> Next:
-        """Look between the steps of a round."""
-        if self._has_newer():
+        """Look for a newer result, and whether the change is due. This is called between the steps of a round."""
+        if self._has_newer(has_given=False):
             return Next.RESULT
-        if not self._has_knocked:
-            self._knock()
-        return Next.DUE if self.rounds.is_due(self.base.number) else Next.NOTHING
+        if not self._is_announced:
+            self._announce()
+        return Next.DUE if self.rounds.is_due(self.base.number, self._about.data) else Next.NOTHING
 
     def _wait(self) -> Next:
         """Look after the change is given, and close the round if it is time.
@@ -311,15 +318,10 @@ class Member:
         elif self.rounds.mark(number, f"closing.{self._claims}"):
             seconds = now - self._began
             following = partial(next_result, self.base, files=changes, seconds=seconds, eval_every=self._eval_every)
-            self.rounds.close(self.base, self.name, following)
+            self.rounds.close_round(self.base, self.name, following)
             self._lists_at = time.monotonic() + DEADLINE
             self._claims += 1
         else:  # another member is closing it, or has died of that
-            self._lists_at = now + DEADLINE + PACES * len(changes) * self._pace(0)
+            self._lists_at = now + DEADLINE + PACES * len(changes) * self._seconds(0)
             self._claims += 1
         return Next.RESULT if self._has_newer() else Next.NOTHING
-
-
-def _raise(error: UsageError | None) -> None:
-    assert error is not None
-    raise error

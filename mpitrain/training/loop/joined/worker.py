@@ -9,14 +9,15 @@ import numpy as np
 
 from mpitrain.base.array import assign, to_host
 from mpitrain.base.files.tensor_files import pack_arrays, unpack_arrays
-from mpitrain.engines.agreement import vector_from
+from mpitrain.engines.agreement import first_rank, vector_from
+from mpitrain.errors import UsageError
 from mpitrain.nn.marks import marks_of
 from mpitrain.training.loop.callbacks import Callback
 from mpitrain.training.loop.display import EpochEnd, display
 from mpitrain.training.loop.joined.ledger import VALUES, Ledger
 from mpitrain.training.loop.run import Run
 from mpitrain.training.loop.signals import Signals
-from mpitrain.training.loop.steps import EpochTotals
+from mpitrain.training.loop.steps import EpochTotals, checksums_of
 from mpitrain.training.loop.time_shares import TimeShares
 from mpitrain.training.scoring.evaluation import Evaluation
 from mpitrain.training.store.checkpoint import LAYERS, STATISTICS
@@ -72,7 +73,7 @@ class TrainerWorker(Run):
         trainer, ledger, batches = self.trainer, self._ledger, self.trainer.batches
         own_schedule = batches.steps, batches.last
         # With another batch, this member has its own tickets. They must not lead to the samples that others have now.
-        has_other_batch = batches.global_batch != ledger.terms.batch
+        has_other_batch = batches.global_batch != ledger.rules.batch
         self._first_ticket = batches.global_batch * batches.steps_an_epoch if has_other_batch else 0
         batches.end_at(trainer.options.steps or ENDLESS)
         epochs = math.ceil(ledger.total / ledger.pool)
@@ -91,15 +92,27 @@ class TrainerWorker(Run):
         """Whether a signal, a callback or the limit of steps ends this member."""
         return bool(self._signals.ending or self._hooks.wish) or self.trainer.done >= self.trainer.batches.last
 
-    def call(self, hook: str, *arguments: Any, agreeing: bool = True) -> None:
-        """Call a hook of the callbacks, and adopt what they write into the weights. Collective."""
-        if self._hooks.has(hook):
-            self.trainer._watch_writes()
-            self._hooks.call(hook, lambda: (self, *arguments), agreeing)
-            self.trainer._end_watch()
+    def call(self, hook: str, *arguments: Any) -> None:
+        """Call a hook of the callbacks. What `after_step` writes into the weights is part of that step. Collective.
+
+        Raise `UsageError` if another hook changes the model: the next result would undo that.
+        """
+        if not self._hooks.has(hook):
+            return
+        trainer, is_step = self.trainer, hook == "after_step"
+        before = None if is_step else checksums_of(trainer._main)
+        trainer._watch_writes()
+        self._hooks.call(hook, lambda: (self, *arguments), agreeing=not is_step)
+        trainer._end_watch()
+        if not is_step and first_rank(self.world, before != checksums_of(trainer._main)) is not None:
+            raise UsageError(
+                f"{hook}: a callback has changed the model, expected no change with join=, where all jobs share it; "
+                f"do that in after_step, before you make the trainer, or on what mpitrain.load returns",
+                agreed=True,
+            )
 
     def take_step(self, ledger: Ledger, samples: int, tickets: tuple[int, int]) -> tuple[int, Mapping[str, float]]:
-        """See `Worker`."""
+        """Take a step on the batch of the first ticket, and call the callbacks; see `Worker`."""
         trainer, batches = self.trainer, self.trainer.batches
         batches.tickets = {trainer.done + at: self._first_ticket + ticket for at, ticket in enumerate(tickets)}
         batches.steps = ledger.steps
@@ -109,19 +122,19 @@ class TrainerWorker(Run):
         self.shares.add(done)
         if trainer.done % RESOLVED == 0:
             self.shares.resolve()
-        self.call("after_step", done, agreeing=False)
+        self.call("after_step", done)
         self._screen.step(done._replace(step=step + 1, epoch=min(samples, ledger.total - 1) // ledger.pool + 1))
         results = {"loss": done.loss} if done.has_loss else {}
         results |= {trainer.task.score.key: done.score} if done.targets else {}
         return done.samples, {**results, "lr": done.lr, **done.terms, **self._hooks.take_logged()}
 
     def arrays(self) -> Arrays:
-        """See `Worker`."""
+        """Return a copy of the model on rank 0, with what callbacks have written into it."""
         self.trainer._settle_writes()
         return arrays_of(self.trainer)
 
     def load(self, arrays: Arrays, exactly: bool) -> None:
-        """See `Worker`."""
+        """Give all ranks the model in rank 0's `arrays`; with the attributes of layers, if `exactly`."""
         trainer, world = self.trainer, self.world
         layout, masters, buffers = trainer.partition.layout, trainer.strategy.masters, trainer.replica.buffers
         trainer._end_watch()
@@ -139,7 +152,7 @@ class TrainerWorker(Run):
             trainer._main.attributes.load(SavedState([unpack_arrays(packed)]), trainer.done)
 
     def evaluate(self, ledger: Ledger) -> Mapping[str, float]:
-        """See `Worker`."""
+        """Evaluate on this member's held-out samples, show the results, and give them to the callbacks."""
         totals, self.totals = self.totals, EpochTotals()
         self.held_out = held_out = self.trainer.evaluate()
         self.train_loss = totals.loss if totals.targets else self.train_loss
