@@ -1,33 +1,34 @@
 """What each strategy reaches on the included images, and what it sends.
 
     python benchmarks/strategies_accuracy.py [STRATEGY...]          with the defaults of the command line
-    python benchmarks/strategies_accuracy.py --best STRATEGY...     with best_settings.py, for docs/guides/strategies.md
+    python benchmarks/strategies_accuracy.py --best STRATEGY...     with best_settings.py
 
 8 virtual ranks, 40 epochs, 3 seeds, on equal and on unequal data. The accuracy is that of the ranks' own models. Times
 are those in steps, predicted for networks of 1 and 25 Gb/s. On 2 cores this takes a quarter of an hour.
 
-The results with the defaults, in percent, as mean and standard deviation. Unequal data are
-dirichlet(0.1), the graph is one_peer_exponential, and ranks compute at 50 Gflop/s. Long runs whose rate decays hide
-most of the drift; unequal_data.py shows it.
+Unequal data are dirichlet(0.1). Long runs whose rate decays hide most of their drift; unequal_data.py shows it.
 
-    strategy                equal data  unequal data  sent in a step  time at 25 Gb/s  at 1 Gb/s
-    sync                    83.6 ± 0.2    83.7 ± 0.3         696 KiB           0.51 s      4.9 s
-    gossip                  83.8 ± 0.6    83.2 ± 0.4         398 KiB           0.35 s      2.9 s
-    dpsgd                   83.5 ± 0.6    80.7 ± 1.1         795 KiB           0.28 s      5.3 s
-    sgp                     83.2 ± 0.7    82.8 ± 0.7         398 KiB           0.35 s      2.9 s
-    tracking                83.1 ± 0.1    83.0 ± 0.5         795 KiB           0.49 s      5.5 s
-    d2                      83.2 ± 0.4    83.3 ± 0.0         795 KiB           0.49 s      5.5 s
-    quasi_global            83.4 ± 1.3    82.6 ± 0.4         398 KiB           0.35 s      2.9 s
-    relaysum                83.4 ± 0.1    83.7 ± 0.4         696 KiB           0.60 s      6.5 s
-    adpsgd                  84.3 ± 0.7    81.6 ± 0.4         246 KiB           0.79 s      2.1 s
-    server                  83.4 ± 0.6    83.1 ± 0.5         714 KiB           1.86 s     11.8 s
-    local                   83.6 ± 0.8    81.6 ± 0.8          87 KiB           0.25 s      0.8 s
-    diloco                  83.2 ± 0.4    77.6 ± 1.8        59.6 KiB           0.21 s      0.4 s
-    diloco+topk             82.7 ± 0.4    75.8 ± 1.6        1.98 KiB           0.22 s      0.2 s
-    diloco on a graph       83.0 ± 0.1    65.5 ± 2.7        19.9 KiB           0.21 s      0.3 s
-    diloco+topk on a graph  82.2 ± 0.2    45.9 ± 3.1           312 B           0.22 s      0.2 s
-    sync+powersgd           83.9 ± 0.4    83.8 ± 1.4          51 KiB           0.37 s      0.6 s
-    sync+topk               82.7 ± 0.5    83.1 ± 0.7        55.8 KiB           0.33 s      0.7 s
+The results on equal data with the defaults, in percent, as mean and standard deviation. The graph is
+one_peer_exponential, and ranks compute at 50 Gflop/s.
+
+    strategy                equal data  sent in a step  time at 25 Gb/s  at 1 Gb/s
+    sync                    83.6 ± 0.2         696 KiB           0.51 s      4.9 s
+    gossip                  83.8 ± 0.6         398 KiB           0.35 s      2.9 s
+    dpsgd                   83.5 ± 0.6         795 KiB           0.28 s      5.3 s
+    sgp                     83.2 ± 0.7         398 KiB           0.35 s      2.9 s
+    tracking                83.1 ± 0.1         795 KiB           0.49 s      5.5 s
+    d2                      83.2 ± 0.4         795 KiB           0.49 s      5.5 s
+    quasi_global            83.4 ± 1.3         398 KiB           0.35 s      2.9 s
+    relaysum                83.4 ± 0.1         696 KiB           0.60 s      6.5 s
+    adpsgd                  84.3 ± 0.7         246 KiB           0.79 s      2.1 s
+    server                  83.4 ± 0.6         714 KiB           1.86 s     11.8 s
+    local                   83.6 ± 0.8          87 KiB           0.25 s      0.8 s
+    diloco                  83.2 ± 0.4        59.6 KiB           0.21 s      0.4 s
+    diloco+topk             82.7 ± 0.4        1.98 KiB           0.22 s      0.2 s
+    diloco on a graph       83.0 ± 0.1        19.9 KiB           0.21 s      0.3 s
+    diloco+topk on a graph  82.2 ± 0.2           312 B           0.22 s      0.2 s
+    sync+powersgd           83.9 ± 0.4          51 KiB           0.37 s      0.6 s
+    sync+topk               82.7 ± 0.5        55.8 KiB           0.33 s      0.7 s
 """
 
 import statistics
