@@ -184,10 +184,10 @@ class Rounds:
             run.check_unused()
             if (other := next(filter(Path.exists, (run.config, run.metrics, run.experiment)), None)) is not None:
                 raise UsageError(f"{run.path} holds {other.name}, expected a new folder for jobs to join; choose one")
-        except UsageError:
-            if self.newest() is None:
-                raise
-            return
+        except (UsageError, OSError):
+            if _exists(run.checkpoints):  # another job has begun it meanwhile, and its files come and go
+                return
+            raise
         draft = private_name(run.checkpoints)
         try:
             others = RunFolder(draft / FOUNDING)

@@ -110,6 +110,7 @@ class Member:
         self._steps: list[tuple[int, Mapping[str, float]]] = []  # that are in no change yet
         self._carried: Arrays = {}  # how those have moved the model that were taken before `base` came
         self._step_seconds, self._giving_seconds, self._reading_seconds = (deque([0.0], count) for count in (5, 3, 3))
+        self._evaluating_seconds = deque[float](maxlen=3)
         self._has_stepped = self._is_leaving = self.has_evaluated_last = False
         self._looked = -math.inf
         self._left_out = self.counted = 0
@@ -132,6 +133,7 @@ class Member:
             from_rank_0(self.world, partial(self._announce, evaluates=True))
             self._load(with_carried=False)
             scores = self.worker.evaluate(ledger)
+            self._evaluating_seconds.append(time.monotonic() - self._began)
             self.has_evaluated_last = ledger.samples >= ledger.total
         self._load(with_carried=True)
 
@@ -198,6 +200,8 @@ class Member:
     def _pace(self, evaluates: bool = False) -> float:
         """Return the seconds by which others reckon their deadline. Those with other data wait for a whole round."""
         steps = self.ledger.rules.every / 2 if self.ledger.sizes.keys() != {self._about.data} else 1
+        if evaluates and self._evaluating_seconds:
+            return self._seconds(steps) + statistics.median_low(self._evaluating_seconds)
         return self._seconds(steps + (self._about.held_out / self._about.batch if evaluates else 0))
 
     @property
