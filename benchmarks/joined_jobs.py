@@ -3,8 +3,9 @@
     python benchmarks/joined_jobs.py [churn] [bytes]
 
 churn: 8 members train the default perceptron on the included images by diloco, each on one rank. A step is stretched to
-50 ms, as of a larger model, so that 8 members fit on few cores. One is killed and replaced every 30 s. The run is
-compared with an undisturbed one of as many samples, for 3 seeds. This takes a quarter of an hour.
+50 ms, as of a larger model, so that 8 members fit on few cores. They evaluate once in 2,000 steps of all. One is killed
+and replaced every 30 s. The run is compared with an undisturbed one of as many samples, for 3 seeds.
+This takes a quarter of an hour.
 
 bytes: what a member reads and writes in a round that it does not close, with 4 and with 32 members, as Linux counts it.
 """
@@ -58,7 +59,7 @@ def member(folder: Path, seed: int, step_seconds: float, epochs: int) -> None:
     model, samples = models.mlp((28, 28, 1), 10), mpitrain.data.load("fashion")
     options: dict[str, Any] = {"lr": 1e-3, "global_batch": 32, "epochs": epochs, "schedule": "cosine", "seed": seed}
     trainer = mpitrain.Trainer(SoloWorld(), model, models.CLASSES, samples, "adamw", "diloco", **options)
-    summary = mpitrain.fit(trainer, join=folder, callbacks=[steps := Stretched()], progress="none")
+    summary = mpitrain.fit(trainer, join=folder, callbacks=[steps := Stretched()], progress="none", eval_every=2000)
     moved = [(b[0] - a[0], b[1] - a[1]) for a, b in pairwise(rounds[:-1]) if not b[2]]
     print(json.dumps({"share": steps.seconds / summary["total_seconds"], "moved": moved}))
 

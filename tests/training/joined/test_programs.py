@@ -44,7 +44,7 @@ def lines(folder, kind):
     [
         (1, {}),
         (2, {"freeze": "0.*"}),
-        (3, {"microbatches": 2}),
+        pytest.param(3, {"microbatches": 2}, marks=pytest.mark.thorough),
         pytest.param(5, {"device": "emulated"}, marks=pytest.mark.thorough),
         pytest.param(8, {}, marks=pytest.mark.thorough),
     ],

@@ -37,11 +37,11 @@ def test_no_history_of_faults_has_two_results_of_a_round_or_counts_a_step_twice_
         check(drawn_history(tmp_path / str(seed), seed))
 
 
-@pytest.mark.parametrize("every", [pytest.param(1, marks=pytest.mark.thorough), 29])
+@pytest.mark.thorough
 @pytest.mark.parametrize("kind", ["kill", "freeze"])
-def test_a_closer_that_stops_at_any_call_changes_no_result(tmp_path, kind, every):
+def test_a_closer_that_stops_at_any_call_changes_no_result(tmp_path, kind):
     """It wakes when the round that it was closing, and the next ones, have been deleted."""
-    for at in range(1, 150, every):
+    for at in range(1, 150):
 
         def fault(job, call, at=at):
             if job is history.jobs[0] and job.calls == at:  # noqa: B023
@@ -76,7 +76,7 @@ def test_a_newcomer_is_in_the_next_round(tmp_path):
     assert [steps > 0 for steps in steps_in_rounds(history, newcomer)[:3]] == [False, True, True]
 
 
-@pytest.mark.parametrize("members", [2, 3, 5, 8])
+@pytest.mark.parametrize("members", [2, 3, *(pytest.param(count, marks=pytest.mark.thorough) for count in (5, 8))])
 def test_a_dead_member_costs_one_deadline_and_only_its_own_round(tmp_path, members):
     history = History(tmp_path, 100 * members, 20)
     history.fault = lambda job, call: history.kill() if job is history.jobs[0] and history.now > 3 else None
@@ -85,7 +85,7 @@ def test_a_dead_member_costs_one_deadline_and_only_its_own_round(tmp_path, membe
     counted = check(history.run())
     seconds = np.diff([ledger.seconds for _, _, ledger in history.results])
     assert (seconds > 2.2).sum() == 1
-    assert seconds.max() < 2 + 1 + 3 * 0.1 + 0.2  # a round, and a deadline of a second and three steps
+    assert seconds.max() < 2 + 0.5 + 3 * 0.15 + 0.2  # a round, and a deadline with three steps and three pauses
     for job in history.jobs[1:]:
         assert counted[job.steps[:-5]].all()  # the last few were taken while it waited for the end
 

@@ -31,7 +31,7 @@ from mpitrain.training.loop.joined.ledger import VALUES, Ledger, Report, next_re
 from mpitrain.training.store.rounds import Arrays, Result, Rounds
 from mpitrain.world import World
 
-DEADLINE, PACES, SLOWEST = 1.0, 3, 600.0
+DEADLINE, PACES, SLOWEST = 0.5, 3, 600.0
 """A member waits for another one so many seconds, plus so many of that one's paces. No pace is above the third."""
 
 OVERLAP = 4
@@ -200,9 +200,10 @@ class Member:
     def _pace(self, evaluates: bool = False) -> float:
         """Return the seconds by which others reckon their deadline. Those with other data wait for a whole round."""
         steps = self.ledger.rules.every / 2 if self.ledger.sizes.keys() != {self._about.data} else 1
-        if evaluates and self._evaluating_seconds:
-            return self._seconds(steps) + statistics.median_low(self._evaluating_seconds)
-        return self._seconds(steps + (self._about.held_out / self._about.batch if evaluates else 0))
+        if evaluates and not self._evaluating_seconds:
+            steps += self._about.held_out / self._about.batch
+        evaluating = statistics.median_low(self._evaluating_seconds or [0.0]) if evaluates else 0.0
+        return self._seconds(steps) + evaluating + self._pause
 
     @property
     def _pause(self) -> float:
