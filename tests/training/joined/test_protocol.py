@@ -12,6 +12,10 @@ import pytest
 from joined_histories import History, drawn_history
 
 
+FROZEN = 100
+"""Simulated seconds."""
+
+
 def check(history):
     """Each round has one result, each step counts at most once, and the run ends."""
     assert [number for number, _, _ in history.results] == list(range(len(history.results)))
@@ -45,7 +49,7 @@ def test_a_closer_that_stops_at_any_call_changes_no_result(tmp_path, kind):
 
         def fault(job, call, at=at):
             if job is history.jobs[0] and job.calls == at:  # noqa: B023
-                history.kill() if kind == "kill" else history.sleep(100)  # noqa: B023
+                history.kill() if kind == "kill" else history.sleep(FROZEN)  # noqa: B023
 
         history = History(tmp_path / str(at), 12, every=1, fault=fault)
         history.start(0, 0.2)
