@@ -9,11 +9,11 @@ last 50 steps. A sound run takes 0.8 s of virtual time. On one core a strategy t
 The results, in percent:
 
     faults               sync, equal data  gossip, equal data  gossip, dirichlet(0.1)
-    none                             81.3                81.1                    80.5
-    10 % lost                       stops                81.1                    80.5
-    50 % lost                       stops                79.7                    70.0
+    none                             81.3                81.1                    80.8
+    10 % lost                       stops                81.1                    80.7
+    50 % lost                       stops                79.7                    68.1
     ranks 0 and 5 crash             stops                81.1                    80.2
-    a link is cut                   stops                81.1                    80.5
+    a link is cut                   stops                81.1                    80.8
 """
 
 import statistics
