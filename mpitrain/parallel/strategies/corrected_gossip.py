@@ -91,6 +91,7 @@ class CorrectedGossip(LongerSteps):
         count += count == len(self.masters)  # else it would be saved as parameters are
         self.heard_sums = namespace(self.masters).zeros(count, np.float64)
         self.kept += ("heard_sums",)
+        self.weighs = "gradients"  # the sums of the backward must have the weights, or their terms would not cancel
         return self.heard_sums
 
     def share_of_step(self, promised: float) -> float:

@@ -11,7 +11,6 @@ import numpy as np
 import pytest
 from joined_histories import History, drawn_history
 
-
 FROZEN = 100
 """Simulated seconds."""
 
