@@ -103,11 +103,10 @@ def row_of(name: str) -> str:
 
 def main(strategies: Sequence[str]) -> None:
     if strategies[0] == "--best":
-        print(
-            "| strategy | equal data | unequal data |\n| --- | ---: | ---: |",
-            *map(best_row_of, strategies[1:]),
-            sep="\n",
-        )
+        print("| strategy | equal data | unequal data |\n| --- | ---: | ---: |")
+        with ProcessPoolExecutor() as pool:
+            for row in pool.map(best_row_of, strategies[1:]):
+                print(row, flush=True)
         return
     print("| strategy | equal data | unequal data | sent in a step | time at 25 Gb/s | at 1 Gb/s |")
     print("| --- " + "| ---: " * 5 + "|")

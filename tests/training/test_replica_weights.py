@@ -465,3 +465,18 @@ def test_a_learn_that_sits_out_is_no_divergence_unless_a_gradient_is_not_finite(
     for strategy, make in (Overflows, lambda: None), (SitsOut, Steep):
         with pytest.raises(Diverged):
             virtual.run(lambda world, one=strategy, make=make: trainer_of(world, one, model=make()).step(), 2)
+
+
+def test_gossip_weighs_the_loss_where_batch_norm_passes_its_gradients_to_other_replicas():
+    """A weight on the rate alone would leave those sums without weights."""
+
+    def first_gradient(world, replica_weights):
+        model = nn.Sequential(nn.BatchNorm(1))
+        with trainer_of(world, "gossip", model=model, replica_weights=replica_weights) as trainer:
+            trainer.step()
+            return trainer.gradients()["0.bias"].item()
+
+    def program(world):
+        return first_gradient(world, "samples") / first_gradient(world, "equal")
+
+    assert virtual.run(program, 3).results == pytest.approx(np.array(SIZES[:3]) / np.mean(SIZES[:3]), rel=1e-5)

@@ -98,7 +98,7 @@ class CorrectedGossip(LongerSteps):
         """Return the factor for gradients whose step would lower the loss by so much, to first order."""
         assert self._loss is not None
         self.was_negative = self.was_negative or self._loss < 0
-        most = self.limit * self._loss
+        most = self.limit * self._loss * (self.replica_weight if self.weighs == "gradients" else 1.0)
         return most / promised if 0 < most < promised and not self.was_negative else 1.0
 
     def descend(self, lr: float) -> bool:
