@@ -117,7 +117,9 @@ class Rounds:
     def _share(self, *paths: Path) -> None:
         """Let the group use and remove these files and folders of ours, if it may write into the run's folder."""
         run = self.run.path.stat()
-        for path in paths if run.st_mode & stat.S_IWGRP else ():
+        if not run.st_mode & stat.S_IWGRP:
+            return
+        for path in paths:
             own = path.lstat()
             with suppress(PermissionError):  # this user is not in the group, or the file system has no owners
                 os.chown(path, -1, run.st_gid, follow_symlinks=False)

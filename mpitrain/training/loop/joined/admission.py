@@ -28,14 +28,33 @@ OUTER = {"diloco": {}, "local": {"outer_lr": 1.0, "momentum": 0.0}}
 RULE = ("every", "outer_lr", "momentum")
 
 NOT_WITH_JOIN = (
-    "compress", "topology", "non_iid", "average", "reproducible", "shard", "weights", "tensorboard", "profile",
-    "keep", "save_every", "patience",
-)  # fmt: skip
+    "compress",
+    "topology",
+    "non_iid",
+    "average",
+    "reproducible",
+    "shard",
+    "weights",
+    "tensorboard",
+    "profile",
+    "keep",
+    "save_every",
+    "patience",
+)
 
-PER_MEMBER = frozenset((
-    *declarations(DataOptions), "data", "batch", "global_batch", "seed", "eval_samples", "init_weights", "reinitialise",
-    "replica_weights",
-))  # fmt: skip
+PER_MEMBER = frozenset(
+    (
+        *declarations(DataOptions),
+        "data",
+        "batch",
+        "global_batch",
+        "seed",
+        "eval_samples",
+        "init_weights",
+        "reinitialise",
+        "replica_weights",
+    )
+)
 """The options of a description that are not compared. command/joining.py compares the first, and `Rules` the last."""
 
 NO_SURVIVING = "--survive: expected none with --join; a job that has failed can join again"
@@ -117,6 +136,7 @@ def read_as_in_run(trainer: BaseTrainer, shapes: Mapping[str, Any], schema: Sche
             f"{trainer.batches.name}: expected the columns, categories and classes of the run, in its order; "
             f"{'; '.join(matched.notes) or 'found others'}; give each member the same"
         )
-    for warning in matched.warnings if trainer.world.rank == 0 else ():
-        logger.warning("%s", warning)
+    if trainer.world.rank == 0:
+        for warning in matched.warnings:
+            logger.warning("%s", warning)
     return matched.samples

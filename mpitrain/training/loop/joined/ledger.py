@@ -193,7 +193,9 @@ def _report_in(change: Arrays, base: Arrays) -> Report:
         raise ValueError("its counts are wrong")
     if not all(map(math.isfinite, (report.pace, *report.means.values(), *report.scores.values()))):
         raise ValueError("its results are not finite")
-    for key in _averaged(base) if report.samples else ():
+    if not report.samples:
+        return report
+    for key in _averaged(base):
         if (array := change[key]).shape != base[key].shape:
             raise ValueError(f"{key} has another shape")
         if key.startswith(VALUES) and not np.isfinite(array).all():

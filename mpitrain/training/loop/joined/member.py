@@ -35,7 +35,7 @@ DEADLINE, PACES, SLOWEST = 0.5, 3, 600.0
 """A member waits for another one so many seconds, plus so many of that one's paces. No pace is above the third."""
 
 OVERLAP = 4
-"""While it waits, a member takes at most 1 / OVERLAP of a round's steps. With more, the outer momentum oscillates."""
+"""A member that waits for a result takes at most 1 / OVERLAP of a round's steps, which start from old weights."""
 
 LOOKS, QUICKEST, LONGEST = 40, 0.005, 1.0
 """A member looks into the folder so many times in a round, but with pauses of at least and at most so many seconds."""
