@@ -100,8 +100,8 @@ def test_asynchronous_strategies_learn_on_a_device(world, strategy):
 def fitted_on(world, folder, ids, **options):
     """Return the weights, and the losses and norms, of a model with a batch norm and several buckets."""
     model = nn.Sequential(nn.Embedding(9, 8), nn.Linear(8, 8), nn.BatchNorm(8), nn.Dropout(0.2), nn.Linear(8, 3))
-    samples = OneBatch(Batch(ids, np.arange(len(ids)) % 3))
-    samples.predictions = 1
+    ours = type("Ours", (OneBatch,), {"__module__": "mpitrain.data", "predictions": 1})  # a program's would wait
+    samples = ours(Batch(ids, np.arange(len(ids)) % 3))
     options |= {"lr": 0.01, "global_batch": 10, "epochs": 2, "bucket_bytes": 64, "device": "emulated"}
     with Trainer(world, model, CLASSES, samples, "adamw", **options) as trainer:
         fit(trainer, folder, progress="none")

@@ -37,12 +37,17 @@ def points():
 
 
 class Rows:
-    """A program's own samples."""
+    """Any arrays, which count as samples of ours."""
 
+    __module__ = "mpitrain.data"
     count, test_count, predictions = 42, 1, 1
 
     def __init__(self, inputs, targets=LABELS):
         self.batch = self.test_batch = Batch(inputs, targets).rows
+
+
+class ProgramsRows(Rows):
+    """A program's own samples."""
 
 
 def perceptron(width=6):
@@ -158,6 +163,41 @@ def test_nothing_behind_a_failure_reaches_the_weights(fitted, ahead, model, samp
     found = fitted(model, samples, **options)
     assert max(ahead) == 2 and found[2] == 6 and sign in found[3][1] and fitted.trainer.update.optimiser.steps == 6
     assert found == fitted(model, samples, graphs=False, **options)
+
+
+def test_data_that_are_corrected_after_a_divergence_are_read_again(fitted, tmp_path):
+    def retried(graphs):
+        rows = spoilt(spoilt(POINTS, 7, np.nan), 8, np.nan)
+        assert fitted(perceptron, partial(Rows, rows), graphs=graphs)[3][0] is Diverged
+        rows[...] = POINTS / 2
+        for _ in range(4):
+            fitted.trainer.step()
+        return weights_of(fitted.trainer)
+
+    assert retried(None) == retried(False)
+
+
+def test_a_programs_samples_see_the_trainer_at_their_step(fitted):
+    rows, seen = ProgramsRows(POINTS), []
+    take, fitted.trainer = rows.batch, None
+    rows.batch = lambda indices: seen.append(fitted.trainer and fitted.trainer.done) or take(indices)
+    fitted(perceptron, lambda: rows)
+    assert seen[-21:] == list(range(1, 22))
+
+
+def test_after_other_samples_the_update_of_plain_passes_reports_its_results(fitted):
+    """Ignored labels keep the passes plain, so the update is a graph of its own."""
+    labels = np.where(np.arange(42) % 7, LABELS, data.IGNORED)
+
+    def samples(points=POINTS):
+        return data.from_dataset(items := list(zip(points, labels, strict=True)), items[:4])
+
+    class Swap(Callback):
+        def after_evaluation(self, run, results):
+            run.trainer.use(samples(POINTS / 2))
+
+    found, expected = (fitted(perceptron, samples, fitting={"callbacks": [Swap()]}, graphs=g) for g in (None, False))
+    assert found == expected and found[2:] == (22, None)
 
 
 class Meddling(Callback):

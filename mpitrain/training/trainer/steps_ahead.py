@@ -183,6 +183,8 @@ class StepsAhead:
         # Only a user's modules may begin to add terms, or to leave parameters unused.
         self._unused = trainer._main.unused if has_users_code(trainer.replica) else None
         self._update = RecordedUpdate(self._passes, joins_pass=self._unused is None)
+        self._passes.graphs.clear()  # those for earlier samples have the arrays of an earlier update
+        self._most = 1 if trainer.batches._runs_program else AHEAD  # a program's samples may look at the trainer
         self._counters = trainer.update.counters()
         self._slots = deque(pinned_like(self._xp, self._update.results) for _ in range(AHEAD))
         self.launched = deque[Launched]()
@@ -205,7 +207,7 @@ class StepsAhead:
         """Launch steps before the step `until`, from 0, and return the oldest. Return None if it has to be plain."""
         launched, passes = self.launched, self._passes
         may_launch = self._is_ordinary and not (passes.is_plain or trainer._has_programs_schedule)
-        while may_launch and self._error is None and len(launched) < AHEAD and trainer.done + len(launched) < until:
+        while may_launch and self._error is None and len(launched) < min(self._most, until - trainer.done):
             if passes.probe.is_due_after(len(launched)):
                 break
             before = Counters([one.copy() for one in self._counters], trainer.update.loss_scale)
@@ -280,6 +282,7 @@ class StepsAhead:
         dropped = self._drop(trainer)
         asked = tuple(map(sum, zip(*(one.asked for one in dropped), strict=True)))
         self._is_ordinary = False  # until that step has ended
+        trainer.batches.put_back(dropped[0].taken)  # later ones are of our samples, which give the same again
         done = trainer.step(asked)
         self._read_at = done.ended
         return done
@@ -290,8 +293,6 @@ class StepsAhead:
         dropped[-1].ended.synchronize()  # until then, the GPU writes into the slots
         self._put_back(trainer, dropped[0].before)
         self._update.resume()
-        for one in dropped:
-            trainer.batches.put_back(one.taken)
         return dropped
 
     def _put_back(self, trainer: "Trainer", counters: Counters) -> None:
