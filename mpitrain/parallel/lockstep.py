@@ -5,6 +5,8 @@ allreduce, which is the same call wherever a rank is: so ranks that differ meet 
 """
 
 import zlib
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 import numpy as np
 
@@ -37,6 +39,16 @@ class Lockstep:
     def __init__(self, group: World, job: World):
         self._group, self._job = group, job
         self._own: World | None = None
+        self._is_paused = False
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Compare nothing within a block, in which some ranks may launch a graph instead of running the code."""
+        was_paused, self._is_paused = self._is_paused, True
+        try:
+            yield
+        finally:
+            self._is_paused = was_paused
 
     def expect(self, path: str) -> None:
         """Raise `UsageError` unless all ranks are about to call the layer at this `path`. Collective."""
@@ -48,6 +60,8 @@ class Lockstep:
 
     def highest(self, numbers: list[int]) -> list[int]:
         """Return the highest of each number over all ranks. Collective."""
+        if self._is_paused:
+            return numbers
         if self._own is None:
             self._own = self._group.split(0)
         assert self._own is not None

@@ -11,8 +11,8 @@ from skipping import compute_all, skip
 from suite_device import *  # noqa: F403
 from suite_device import SMALL, STEPS, device_trainer
 
-from mpitrain import Trainer, fit, nn
-from mpitrain.data import Batch
+from mpitrain import Trainer, fit, nn, virtual
+from mpitrain.data import Batch, Features
 from mpitrain.device import find
 from mpitrain.engines.devices.streams import DeviceWork
 from mpitrain.engines.devices.transport import reach_devices
@@ -122,3 +122,40 @@ def test_graphs_in_parts_and_steps_ahead_have_the_bits_of_plain_steps(world, fol
         given = np.arange(61) % 9
         found, expected = (fitted_on(reaching, folder / f"{g}", given, graphs=g, **options) for g in (None, False))
     assert found == expected
+
+
+class Normalising(nn.Module):
+    static = True
+
+    def __init__(self):
+        self.first, self.norm, self.last = nn.Linear(2, 4), nn.BatchNorm(4), nn.Linear(4, 2)
+
+    def __call__(self, x):
+        return self.last(np.tanh(self.norm(self.first(x))))
+
+
+def module_weights(world, graphs):
+    """Return the weights after steps in which ranks have unequal microbatches, and so record at different times."""
+    x = np.random.default_rng(0).normal(size=(73, 2)).astype(np.float32)
+    samples = Features("points", 2, x, (x[:, 0] > 0).astype(int), x[:4], np.arange(4) % 2)
+    options = {"lr": 0.1, "global_batch": 21, "microbatches": 4, "epochs": 3, "device": "emulated", "graphs": graphs}
+    with Trainer(world, Normalising(), CLASSES, samples, **options) as trainer:
+        for _ in range(9):
+            trainer.step()
+        return np.concatenate([weight.ravel() for _, weight in trainer.weights()]).tobytes()
+
+
+def test_a_module_with_a_batch_norm_over_several_ranks_runs_in_graphs(world):
+    assert module_weights(world, True) == module_weights(world, False)
+    if world.rank == 0:
+        found, expected = (virtual.run(partial(module_weights, graphs=g), 2).results for g in (True, False))
+        assert found == expected
+
+
+def test_a_message_may_end_within_an_element_of_the_buffer(world):
+    device = find("emulated")
+    with reach_devices(world, device, "staged") as reaching:
+        sending = reaching.start_send(device.xp.asarray(np.arange(6, dtype=np.uint8)), (world.rank + 1) % world.size)
+        found = reaching.recv(device.xp.zeros(2, np.int32), (world.rank - 1) % world.size)
+        sending.wait()
+    assert found.get().tobytes() == bytes([0, 1, 2, 3, 4, 5, 0, 0])

@@ -39,9 +39,9 @@ class DeviceMessages:
         return self._host.start_recv(buffer, peer, tag)
 
     def copy_up(self, pinned: np.ndarray, buffer: Array) -> None:
-        """Copy flat data to the beginning of `buffer`, in the current stream, without waiting for it."""
+        """Copy some bytes to the beginning of `buffer`, in the current stream, without waiting for it."""
         stream, dense = self._xp.cuda.get_current_stream(), buffer if buffer.flags.c_contiguous else buffer.copy("C")
-        dense.reshape(-1)[: pinned.size].set(pinned, stream=stream)
+        dense.reshape(-1).view(np.uint8)[: pinned.size].set(pinned, stream=stream)
         if dense is not buffer:
             buffer[...] = dense
         self._rising = [*(pair for pair in self._rising if not pair[0].done), (stream.record(), pinned)]
@@ -67,8 +67,8 @@ class GoingUp(Work):
     def wait(self) -> Array:
         pinned = self._arriving.wait()
         if not self._up and self.envelope is not None:
-            count, self._up = self.envelope.nbytes // pinned.itemsize, True
-            self._messages.copy_up(pinned.reshape(-1)[:count], self._buffer)
+            self._up = True
+            self._messages.copy_up(pinned.reshape(-1).view(np.uint8)[: self.envelope.nbytes], self._buffer)
         return self._buffer
 
 

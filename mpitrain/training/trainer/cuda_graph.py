@@ -14,7 +14,7 @@ records.py has the guard and the checks, and steps_ahead.py adds the update.
 
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -119,7 +119,15 @@ class GraphedPasses(Passes):
             if self._feed is not None and self._feed.keeps_all:
                 self.close()
 
+    def _without_lockstep(self) -> AbstractContextManager[None]:
+        """Let modules not compare their calls: each rank decides by itself whether it records, launches or is plain."""
+        return nullcontext() if self.partition.lockstep is None else self.partition.lockstep.paused()
+
     def forward_and_backward(self, batches: Batches, step: int, counted: Totals) -> None:
+        with nullcontext() if self.is_plain or self.probe.is_due else self._without_lockstep():
+            self._launch_or_run(batches, step, counted)
+
+    def _launch_or_run(self, batches: Batches, step: int, counted: Totals) -> None:
         if (feed := self._feed_for(batches, step)) is None:
             return super().forward_and_backward(batches, step, counted)
         self._note_step(batches, step)
@@ -206,6 +214,7 @@ class GraphedPasses(Passes):
     def _outcome(self, run: Callable[[], Any]) -> list[float]:
         """Run a pass, and undo it. Return its loss with all terms, and the norms of its gradients and statistics."""
         with ExitStack() as stack:
+            stack.enter_context(self._without_lockstep())
             stack.enter_context(passes_undone(self.replica, self.strategy.gradients))
             if self.statistics is not None:
                 stack.enter_context(self.statistics.message_kept())
