@@ -167,6 +167,11 @@ def test_a_parameter_learns_although_one_rank_never_uses_it(tmp_path):
     np.testing.assert_allclose(found[0], (a * b).sum(0) / a.sum(0), atol=0.01)
 
 
+def test_a_loop_takes_no_share_since_its_optimiser_cannot_sit_out(tmp_path):
+    with pytest.raises(UsageError, match="has a share"):
+        looped(tmp_path, "fedavg(share=0.5)", SGD)
+
+
 def test_quasi_global_refuses_adam(tmp_path):
     with pytest.raises(UsageError, match="expected the optimiser SGD"):
         looped(tmp_path, "quasi_global", torch.optim.Adam)

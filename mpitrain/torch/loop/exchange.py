@@ -127,6 +127,8 @@ class StrategyExchange:
         self.strategy = strategy = making(world, vectors.layout, updating, seed=0, dtype=vectors.dtype)
         if strategy.part is not None or not strategy.keeps_gradients or strategy.own_pace:
             raise self._unfit("is sharded or asynchronous", "one in which all ranks take each step with a whole model")
+        if getattr(strategy, "_draws", False):  # the loop's optimiser would go on for a rank that sits out
+            raise self._unfit("has a share", "that all ranks train in each round; omit share")
         self._update = cast(UsersUpdate, strategy.update)
         self._update.moves = not strategy.alike
         self._is_custom = not is_ours(type(strategy))
