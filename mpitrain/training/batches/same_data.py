@@ -4,6 +4,7 @@ import hashlib
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -15,6 +16,7 @@ from mpitrain.data import Stream
 from mpitrain.data.samples.batch import NO_TARGETS, SAME_TEXT, as_batch, packed_targets, unpacked_targets
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.engines.agreement import TREE, first_rank, rows
+from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.nn.program_state import Generators, reachable
 from mpitrain.nn.state_encoding import generator_state
@@ -145,6 +147,24 @@ def fingerprint(samples: Any, shown: tuple[float, ...], options: Options, whole:
         if isinstance(samples, Labelled) or not blocks or targets[0] == read(blocks[0]):
             digest.update(b"".join(targets))
     return digest.hexdigest()[:8]
+
+
+def site_of(samples: Any, options: Options) -> str:
+    """Return the checksum by which a joined run tells data sets apart, for any seed. Not collective.
+
+    Sites may have the same labels and held-out samples. So it has sums of training inputs, unlike a `fingerprint`.
+    """
+    options, generators = replace(options, seed=0), _generators_of(samples)
+    source, spread = with_middle_rows(samples), np.unique(np.linspace(0, samples.count - 1, 16, dtype=int))
+
+    def read() -> list[float]:
+        with _seeded(options, generators):
+            blocks = [spread[start : start + 4] for start in range(0, len(spread), 4)]
+            return [one for block in blocks for one in _sums(source.batch(block), name_of(samples), by_place=True)]
+
+    sums = read()
+    is_steady = isinstance(samples, Labelled) or np.array_equal(sums, read(), equal_nan=True)
+    return fingerprint(samples, (*known_by(SoloWorld(), samples, None, options), *(sums if is_steady else ())), options)
 
 
 def data_differ(world: World, samples: Any, shown: tuple[float, ...], checksum: str, options: Options) -> bool:

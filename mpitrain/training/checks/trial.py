@@ -160,6 +160,13 @@ def _checksum_of(inputs: Any) -> str:
     return str(zlib.crc32(pickle.dumps(own)))
 
 
+def form_of_packed(targets: np.ndarray) -> InputForm:
+    """Return the form of a batch's `targets`, with their names if they have any."""
+    found = unpacked_targets(targets)
+    arrays = tuple(one for one in flattened(found)[0] if one is not None)
+    return {**form_of(arrays, None), "names": list(found) if isinstance(found, dict) else []}
+
+
 class Trial:
     """The trials that take readings of one `learner`: of its model, loss, schedule and data. Methods are collective.
 
@@ -317,9 +324,7 @@ class Trial:
         """Return the form of the targets in the last step of a stream that holds nothing out; else None."""
         batches, own = self._learner.batches, ""
         if not self._learner.samples.test_count and batches._of_step and "graph" not in self.form and not self._example:
-            found = unpacked_targets(batches._of_step[0].targets)
-            arrays = tuple(one for one in flattened(found)[0] if one is not None)
-            own = json.dumps({**form_of(arrays, None), "names": list(found) if isinstance(found, dict) else []})
+            own = json.dumps(form_of_packed(batches._of_step[0].targets))
         return json.loads(first_text(self._world, own) or "null")
 
     def samples(self) -> Reading | None:

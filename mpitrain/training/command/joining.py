@@ -10,9 +10,10 @@ from mpitrain.base.messages.spelling import as_flags, spelled
 from mpitrain.data.account import log_account
 from mpitrain.data.catalogue import notes_of
 from mpitrain.device import Device
-from mpitrain.engines.agreement import agreed
+from mpitrain.engines.agreement import agreed, from_rank_0
 from mpitrain.training.command.build import build, is_fetched
 from mpitrain.training.command.config import Config
+from mpitrain.training.command.config_file import options_of
 from mpitrain.training.command.reading import samples_for
 from mpitrain.training.command.train import sized_for
 from mpitrain.training.description.changes import Change
@@ -41,16 +42,22 @@ def check_joining(config: Config) -> dict[str, Any]:
 
 
 @as_flags()
-def join_training(world: World, config: Config, path: Path, signals: Signals) -> dict[str, Any] | None:
-    """Train as a member of the run in `path`, and return the summary; None if a signal has ended that. Collective."""
+def join_training(
+    world: World, config: Config, path: Path, signals: Signals, names_data: bool = True
+) -> dict[str, Any] | None:
+    """Train as a member of the run in `path`, and return the summary; None if a signal has ended that. Collective.
+
+    Unless the job `names_data`, it has those of its model's recipe.
+    """
     with on_device(world, config.device) as (world, device), users_errors_only():
         joining = Joining(world, path, agreed(world, lambda: check_joining(config)))
         known = joining.look()
-        filled, trainer = _build_member(world, device, config, joining, known, signals)
+        build_for = partial(_build_member, world, device, config, joining, signals, names_data)
+        filled, trainer = build_for(known)
         found = joining.open(trainer, write_others=partial(_write_others, filled))
         if known is None and found.ledger.run != joining.name:  # another job was first, and its data say how to read
             trainer.close()
-            filled, trainer = _build_member(world, device, config, joining, found, signals)
+            filled, trainer = build_for(found)
         if world.rank == 0:
             for note in notes_of(trainer.samples):
                 logger.info("%s", note)
@@ -64,7 +71,13 @@ def join_training(world: World, config: Config, path: Path, signals: Signals) ->
 
 
 def _build_member(
-    world: World, device: Device, config: Config, joining: Joining, known: Known | None, signals: Signals
+    world: World,
+    device: Device,
+    config: Config,
+    joining: Joining,
+    signals: Signals,
+    names_data: bool,
+    known: Known | None,
 ) -> tuple[Config, Trainer]:
     """Read the data as the run does, if it has begun, and make the trainer. Return the completed options, too."""
     if known is not None and known.description["caller"] == "command":
@@ -72,6 +85,9 @@ def _build_member(
         for name in ("model", *(name for name in declarations(DataOptions) if name not in OF_A_FILE)):
             if (own := getattr(config, name)) not in (None, "auto", stored.get(name)):  # before they read the data
                 raise another_run(joining.path, Change.of(spelled(name, one) for one in (stored.get(name), own)))
+        data = config.data if names_data else from_rank_0(world, lambda: options_of(joining.path).get("data"))
+        if data != config.data:  # else a built-in data set would count as one more site
+            raise another_run(joining.path, Change(spelled("data", data), "no --data"))
         taken: dict[str, Any] = {name: stored.get(name) for name in FROM_THE_RUN if getattr(config, name) is None}
         taken |= {"global_batch": known.ledger.rules.batch} if (config.batch or config.global_batch) is None else {}
         config = replace(config, **taken)

@@ -35,6 +35,7 @@ def test_a_member_reads_its_own_table_as_the_run_does_and_all_commands_read_the_
     assert "open to --join, after 1 round" in here("runs", ".")[1]
     assert here("eval", "common")[0] == 0
     assert "with --target label, found --target colour" in here(*JOIN, "--data", "south.csv", "--target", "colour")[2]
+    assert "north.csv, found no --data" in here(*JOIN)[2]
     code, out, _ = here(*JOIN, "--data", "south.csv")
     assert code == 0
     assert "epoch 6/6" in out

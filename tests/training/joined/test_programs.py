@@ -3,6 +3,7 @@
 import json
 import os
 import stat
+from functools import partial
 
 import numpy as np
 import pytest
@@ -25,10 +26,10 @@ def network(width=6):
     return nn.Sequential(nn.Linear(4, width), nn.BatchNorm(width), nn.ReLU(), nn.Linear(width, 2))
 
 
-def trainer(world=None, model=None, samples=None, strategy="local(every=4)", **options):
+def trainer(world=None, model=None, samples=None, strategy="local(every=4)", task=models.CLASSES, **options):
     options = {"lr": 0.1, "global_batch": 16, "epochs": 3, "schedule": "cosine", **options}
     model, samples = model or network(), samples or points()
-    return mpitrain.Trainer(world or SoloWorld(), model, models.CLASSES, samples, strategy=strategy, **options)
+    return mpitrain.Trainer(world or SoloWorld(), model, task, samples, strategy=strategy, **options)
 
 
 def join(folder, world=None, callbacks=(), **options):
@@ -119,6 +120,67 @@ def test_another_job_is_refused_by_the_difference(tmp_path, options, words):
         mpitrain.fit(own, join=tmp_path, callbacks=others or ())
     assert own.strategy is strategy
     assert sorted(tmp_path.rglob("*")) == before
+
+
+class Own(nn.Module):
+    def __init__(self, activation=np.tanh, scale=1.0):
+        self.first, self.norm, self.drop, self.last = nn.Linear(4, 6), nn.BatchNorm(6), nn.Dropout(0.2), nn.Linear(6, 2)
+        self._code = lambda x: activation(scale * x)
+
+    def __call__(self, x):
+        return self.last(self.drop(self._code(self.norm(self.first(x)))))
+
+
+def own_task(sign=1):
+    return models.Task.from_function(lambda logits, y: -nn.log_softmax(sign * logits)[np.arange(len(y)), y])
+
+
+@pytest.mark.parametrize("site", [0, 1])
+@pytest.mark.parametrize(
+    ("first", "second", "words"),
+    [
+        (models.CLASSES, {"model": partial(Own, np.cos)}, "a model that computes other outputs"),
+        (models.CLASSES, {"model": partial(Own, scale=-1.0)}, "a model that computes other outputs"),
+        (own_task(), {"task": own_task(-1)}, "a task that gives other losses"),
+        (models.CLASSES.with_class_weights([1, 1]), {"task": models.CLASSES.with_class_weights([1, 50])}, "a task"),
+    ],
+)
+def test_a_program_that_computes_something_else_is_refused(tmp_path, first, second, words, site):
+    join(tmp_path, model=Own(), task=first, steps=4)
+    with pytest.raises(UsageError, match=f"found {words}"):
+        join(tmp_path, model=second.get("model", Own)(), task=second.get("task", first), samples=points(seed=site))
+
+
+@pytest.mark.parametrize("precision", ["fp32", "bf16"])
+def test_the_same_program_joins_with_other_ranks_data_and_seed_and_after_its_own_steps(tmp_path, precision):
+    common = {"task": own_task(), "precision": precision, "epochs": 9}
+    founder = trainer(model=Own(), steps=4, **common)
+    mpitrain.fit(founder, join=tmp_path, progress="none")
+    other = {"samples": points(160, seed=1, shift=9), "seed": 3, "global_batch": 9, "steps": 4}
+    assert virtual.run(lambda world: join(tmp_path, world, model=Own(), **common, **other), 3).results[0]["steps"] == 4
+    assert join(tmp_path, model=Own(), device="emulated", steps=1, **common)["steps"] == 1
+    assert join(tmp_path, model=Own(), init_weights=tmp_path, steps=1, **common)["steps"] == 1
+
+
+def test_sites_with_the_same_labels_and_held_out_samples_are_two(tmp_path):
+    own = points()
+    rows = np.random.default_rng(1).permuted(own.train_inputs, axis=0)  # with the same normalisation
+    join(tmp_path, samples=own, steps=4)
+    join(tmp_path, samples=Features("points", 2, rows, own.train_targets, own.test_inputs, own.test_targets))
+    assert sum(line["samples"] for line in lines(tmp_path, "step")) == 3 * 2 * 96
+
+
+def test_a_data_set_that_draws_is_one_site_with_any_seed(tmp_path):
+    class Noisy(list):
+        def __getitem__(self, index):
+            x, y = super().__getitem__(index)
+            return x + np.random.normal(size=4).astype(np.float32), y
+
+    own = points()
+    items = Noisy(zip(own.train_inputs, own.train_targets, strict=True))
+    for seed, steps in ((0, 4), (1, None)):
+        join(tmp_path, samples=mpitrain.data.from_dataset(items, items), seed=seed, steps=steps)
+    assert sum(line["samples"] for line in lines(tmp_path, "step")) == 3 * 96
 
 
 def test_members_may_differ_in_seed_batch_and_device_but_not_in_frozen_weights(tmp_path):

@@ -5,6 +5,7 @@
 A member is a job that trains synchronously inside. Members meet only in a folder.
 
     admission.py          who may join
+    same_program.py       whether its code computes what the founder's does
     member.py             when a member trains, gives its change, waits, and closes a round
     ledger.py             what closing a round computes
     worker.py             the trainer of a member
@@ -32,14 +33,15 @@ from mpitrain.engines.agreement import agreed, from_rank_0, gathered_values, pat
 from mpitrain.errors import UsageError
 from mpitrain.nn.notes import notes_on
 from mpitrain.nn.omitted_weights import checksum_of
-from mpitrain.training.batches.same_data import fingerprint
-from mpitrain.training.description.changes import StoredRun, stored
+from mpitrain.training.batches.same_data import fingerprint, site_of
+from mpitrain.training.description.changes import Change, StoredRun, stored
 from mpitrain.training.description.options import Options
 from mpitrain.training.loop.callbacks import Callback
 from mpitrain.training.loop.display import terminal
-from mpitrain.training.loop.joined.admission import read_as_in_run, refuse_differences
+from mpitrain.training.loop.joined.admission import another_run, read_as_in_run, refuse_differences
 from mpitrain.training.loop.joined.ledger import Ledger, Report, Rules
 from mpitrain.training.loop.joined.member import Member
+from mpitrain.training.loop.joined.same_program import difference_from, readings_of
 from mpitrain.training.loop.joined.worker import TrainerWorker, arrays_of
 from mpitrain.training.loop.signals import Signals
 from mpitrain.training.loop.summary import show, summarise
@@ -59,6 +61,7 @@ class Known(NamedTuple):
     schema: Schema | None
     form: Form | None
     ledger: Ledger
+    program: Mapping[str, Any] | None
 
 
 class Joining:
@@ -83,14 +86,14 @@ class Joining:
             self._base = base = self.rounds.newest_result(has_begun)
             if base is None:
                 return None
-            form = base.origin.samples
-            return [base.origin.description, base.schema.decode(), form and form._asdict(), base.ledger]
+            form, program = base.origin.samples, base.notes.get("program")
+            return [base.origin.description, base.schema.decode(), form and form._asdict(), base.ledger, program]
 
         if (found := from_rank_0(self.world, read_newest)) is None:
             return None
-        description, schema, form, ledger = found
+        description, schema, form, ledger, program = found
         form = form and Form(**with_tuples(form))
-        return Known(description, Schema.from_json(schema) if schema else None, form, Ledger.of(ledger))
+        return Known(description, Schema.from_json(schema) if schema else None, form, Ledger.of(ledger), program)
 
     def open(
         self, trainer: BaseTrainer, settings: Any = None, write_others: Callable[[RunFolder], None] = lambda _: None
@@ -101,7 +104,8 @@ class Joining:
         from_rank_0(self.world, self.rounds.make_folder)
         if (known := self.look()) is None:
             rules, about, arrays = self._rules(trainer), self._about(trainer), arrays_of(trainer)
-            from_rank_0(self.world, lambda: self._found(trainer, rules, about, arrays, settings, write_others))
+            notes = {"program": readings_of(trainer)} if self.options is None else {}
+            from_rank_0(self.world, lambda: self._found(trainer, rules, about, arrays, notes, settings, write_others))
             known = self.look(has_begun=True)
             assert known is not None
         return known
@@ -118,7 +122,7 @@ class Joining:
         )
 
     def _about(self, trainer: BaseTrainer) -> Report:
-        data = from_rank_0(self.world, lambda: fingerprint(trainer.samples, trainer.shown, trainer.options))
+        data = from_rank_0(self.world, lambda: site_of(trainer.samples, trainer.options))
         sizes = int(trainer.samples.count), trainer.global_batch
         return Report(data, *sizes, str(trainer.seed), held_out=trainer.held_out_count, ranks=self.world.size)
 
@@ -128,6 +132,7 @@ class Joining:
         rules: Rules,
         about: Report,
         arrays: Mapping[str, np.ndarray],
+        notes: dict[str, Any],
         settings: Any,
         write_others: Callable[[RunFolder], None],
     ) -> None:
@@ -136,11 +141,12 @@ class Joining:
         ledger = Ledger(self.name, rules, {about.data: about.size})
         ledger = replace(ledger, cursors={about.order: end}, tickets={self.name: (0, end)})
         description = stored(trainer.description, self.options) | {JOINED: True}
-        origin = Origin(0, 1, 1, description, trainer.form, about.data)
+        data = fingerprint(trainer.samples, trainer.shown, trainer.options)
+        origin = Origin(0, 1, 1, description, trainer.form, data)
         schema = b"" if (own := schema_in(trainer.samples)) is None else own.to_json().encode()
         experiment = Experiment(type(trainer.model).__name__, ledger.steps, settings=plain_settings(settings or {}))
         experiment.options = {} if self.options else options_of_program(description) | dict(self._rule)
-        notes = {"inputs": notes_on(trainer.model).input_shapes}
+        notes = notes | {"inputs": notes_on(trainer.model).input_shapes}
         frozen = {f"{FROZEN}/{name}": one.array.reshape(one.shape) for name, one in trainer.replica.frozen.pieces()}
 
         def write_all(run: RunFolder) -> None:
@@ -153,8 +159,12 @@ class Joining:
         """Raise `UsageError` unless the trainer is one of the run. Give a program's samples the run's normalisation."""
         own = stored(trainer.description, self.options), self._rules(trainer)
         agreed(self.world, lambda: refuse_differences(self.path, known.description, known.ledger.rules, *own))
-        if self._about(trainer).data == next(iter(known.ledger.sizes)):
-            return
+        if self._about(trainer).data != next(iter(known.ledger.sizes)):
+            self._admit_other_data(trainer, known)
+        if known.program and known.ledger.run != self.name and (found := difference_from(known.program, trainer)):
+            raise another_run(self.path, Change("the founder's code", found))
+
+    def _admit_other_data(self, trainer: BaseTrainer, known: Known) -> None:
         if trainer.options.class_weights == "balanced":
             raise UsageError(
                 f"{spelled('class_weights', 'balanced')}: this job has other data than the founder of {self.path}, and "
