@@ -5,6 +5,7 @@
 
 8 virtual ranks, 40 epochs, 3 seeds, on equal and on unequal data. The accuracy is that of the ranks' own models. Times
 are those in steps, predicted for networks of 1 and 25 Gb/s. On 2 cores this takes a quarter of an hour.
+With --best, each strategy takes 6 to 8 minutes of one core.
 
 Unequal data are dirichlet(0.1). Long runs whose rate decays hide most of their drift; unequal_data.py shows it.
 
