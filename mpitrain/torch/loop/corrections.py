@@ -115,7 +115,7 @@ class CorrectedExchange(StrategyExchange):
 
     def mix_models(self, loss_sum: float) -> None:
         self._leave_optimisers()
-        if isinstance(self._gossip, CorrectedGossip) and self._gossip.smoothed is not None and self._summed:
+        if isinstance(self._gossip, CorrectedGossip) and self._gossip.lengthens and self._summed:
             self._gossip.measure_signal()
         with nullcontext() if self._norms is None else self._norms.with_running():
             super().mix_models(loss_sum)

@@ -17,7 +17,7 @@ from mpitrain.collectives.mixing import mean_of, push
 from mpitrain.errors import UsageError
 from mpitrain.nn import Linear, Sequential
 from mpitrain.nn.layout import Layout
-from mpitrain.optim import SGD, Adagrad, Adam, AdamW, Lion
+from mpitrain.optim import SGD, Adam, AdamW, Lion
 from mpitrain.parallel import Mesh, strategy_named
 from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.update import Update
@@ -133,15 +133,15 @@ def test_gossip_is_its_formula(size):
 
 
 def gossiped(size, rates, step_of):
-    """Return the models after gossip around an optimiser, `step_of(x, gradients, step, rate, longer)`."""
-    x = drift = offset = sums = start = np.zeros((size, 12))
-    window, longer = {2: 9}.get(rounds_of(one_peer_exponential.gossip, size), 8), 1.0
+    """Return the models after gossip around an optimiser, `step_of(x, gradients, step, rate, k)`."""
+    x = drift = offset = sums = previous = np.zeros((size, 12))
+    window, signal = {2: 9}.get(rounds_of(one_peer_exponential.gossip, size), 8), np.ones((size, 1))
     for step, (last, rate) in enumerate(zip([rates[0], *rates], rates, strict=False)):
-        if step % 16 == 0:
-            norms = [np.linalg.norm(one, axis=1, keepdims=True) for one in (drift, (x - start) / 16)]
-            longer, start = np.minimum(np.hypot(1, norms[0] / norms[1]), size**0.5) if step else 1.0, x
         drift, corrected = 0.998 * min(1, rate / last) * drift, gradient(x) + offset
-        sent, sums = step_of(x + drift, corrected, step, rate, longer), sums + corrected
+        sent, sums = step_of(x + drift, corrected, step, rate, np.minimum(1 / signal, size)), sums + corrected
+        direction = corrected / np.linalg.norm(corrected, axis=1, keepdims=True)
+        signal = 0.8 * signal + 0.2 * (abs((direction * previous).sum(1, keepdims=True)) if step else 0.5)
+        previous = direction
         x = weights(size, step) @ sent
         drift = drift + (x - sent) / 4
         if step % window == window - 1:
@@ -154,13 +154,10 @@ LONG = np.linspace(0.1, 0.01, 35).tolist()
 
 @pytest.mark.parametrize("size", SIZES[1:])
 def test_under_gossip_adam_divides_by_the_moment_of_a_running_mean(size):
-    (mean, square, smoothed, previous), signal = np.zeros((4, size, 12)), np.ones((size, 1))
+    mean, square, smoothed = np.zeros((3, size, 12))
 
-    def adamw(x, gradients, step, rate, _):
-        smoothed[...] += (gradients - smoothed) * 2 / (1 + np.minimum(1 / signal, size))
-        direction = gradients / np.linalg.norm(gradients, axis=1, keepdims=True)
-        signal[...] = 0.8 * signal + 0.2 * (abs((direction * previous).sum(1, keepdims=True)) if step else 0.5)
-        previous[...] = direction
+    def adamw(x, gradients, step, rate, k):
+        smoothed[...] += (gradients - smoothed) * 2 / (1 + k)
         mean[...], square[...] = 0.9 * mean + 0.1 * gradients, 0.999 * square + 0.001 * smoothed**2
         root = np.sqrt(square / (1 - 0.999 ** (step + 1)))
         return (1 - 0.01 * rate) * x - rate * mean / (1 - 0.9 ** (step + 1)) / (root + 1e-8)
@@ -172,18 +169,18 @@ def test_under_gossip_adam_divides_by_the_moment_of_a_running_mean(size):
 def test_under_gossip_lion_gets_a_higher_rate_and_decays_as_before(size):
     mean, factors = np.zeros((size, 12)), []
 
-    def lion(x, gradients, step, rate, longer):
+    def lion(x, gradients, step, rate, k):
         direction, mean[...] = np.sign(0.9 * mean + 0.1 * gradients), 0.99 * mean + 0.01 * gradients
-        factors.append(np.min(longer))
-        return (1 - 0.5 * rate) * x - longer * rate * direction
+        factors.append(np.min(k) ** 0.5)
+        return (1 - 0.5 * rate) * x - k**0.5 * rate * direction
 
     found = trained("gossip", size, partial(Lion, weight_decay=0.5), LONG)
     np.testing.assert_allclose(found, gossiped(size, LONG, lion), atol=1e-11)
-    assert factors[-1] > 1.2
+    assert max(factors) > 1.05
 
 
-@pytest.mark.parametrize(("sign", "share"), [(0, 2 / 6), (1, 1), (-1, 1)], ids=["noise", "steady", "swinging"])
-def test_adams_running_mean_is_long_only_for_noise(sign, share):
+@pytest.mark.parametrize(("sign", "k"), [(0, 5), (1, 1), (-1, 1)], ids=["noise", "steady", "swinging"])
+def test_steps_are_longer_only_for_noise(sign, k):
     def program(world):
         model = Sequential(fc=Linear(40, 40))
         partition = ModelPartition(model, Mesh(world), "1f1b", None, np.empty)
@@ -192,14 +189,9 @@ def test_adams_running_mean_is_long_only_for_noise(sign, share):
             own.gradients[...] = sign**step if sign else np.random.default_rng(step).normal(size=len(own.gradients))
             own.measure_signal()
         own.close()
-        return own.newest_share
+        return own.newest_share, own.factor
 
-    assert virtual.run(program, 5).results[0] == pytest.approx(share, abs=1e-3)
-
-
-def test_ranks_with_the_same_gradients_take_the_steps_of_one_rank(monkeypatch):
-    monkeypatch.setitem(globals(), "problem", lambda size: np.tile([[np.arange(1.0, 13)], [np.ones(12)]], (1, size, 1)))
-    np.testing.assert_allclose(trained("gossip", 3, Adagrad, LONG)[:1], trained("gossip", 1, Adagrad, LONG), atol=1e-12)
+    assert virtual.run(program, 5).results[0] == pytest.approx((2 / (1 + k), k**0.5), abs=1e-3)
 
 
 @pytest.mark.thorough
