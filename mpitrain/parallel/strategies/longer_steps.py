@@ -59,19 +59,19 @@ class LongerSteps(CorrectingGossip):
             self.kept = tuple(name for name in self.kept if name not in ("longer", "smoothed", "previous", "signal"))
 
     @property
-    def _averaged(self) -> float:
+    def _ranks_in_mean(self) -> float:
         """Over how many ranks the noise of this step counts as cancelled: k."""
         return min(1 / max(self.signal, 1 / MOST_RANKS), self.world.size)
 
     @property
     def newest_share(self) -> float:
         """The share of this step's gradient in `smoothed`."""
-        return 2 / (1 + self._averaged)
+        return 2 / (1 + self._ranks_in_mean)
 
     @property
     def factor(self) -> float:
         """How many times as high the rate of this step is, unless the optimiser is Adam."""
-        return math.sqrt(self._averaged)
+        return math.sqrt(self._ranks_in_mean)
 
     def _apply(self, lr: float) -> bool:
         if not self.lengthens:
