@@ -16,7 +16,7 @@ from mpitrain.data.samples.schema import Schema
 from mpitrain.engines.agreement import from_rank_0
 from mpitrain.errors import UsageError
 from mpitrain.training.batches.held_out import has_trained_on, holds_out_others, marks_of
-from mpitrain.training.batches.same_data import data_differ, known_by, site_of
+from mpitrain.training.batches.same_data import data_differ, fingerprint, known_by, site_of
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.reading import samples_for
 from mpitrain.training.loop.start import notes_of
@@ -67,7 +67,9 @@ def unseen_samples(
     if LEDGER in notes:  # they may be the own data of a member
         with suppress(UsageError):
             samples = read(asked)
-            if from_rank_0(world, lambda: site_of(samples, own)) in notes[LEDGER]["sizes"]:
+            shown = known_by(world, samples, None, own)
+            names = from_rank_0(world, lambda: [site_of(samples, own), fingerprint(samples, shown, own)])
+            if any(name in notes[LEDGER]["sizes"] for name in names):
                 return asked, samples
     is_split = asked is as_own or asked.data in NAMES or schema is None
     samples = read(asked) if is_split else samples_for(world, asked, run, schema, "score")

@@ -103,7 +103,8 @@ class Joining:
             NOTED.update(map(Barrier._make, barriers))
         from_rank_0(self.world, self.rounds.make_folder)
         if (known := self.look()) is None:
-            rules, about, arrays = self._rules(trainer), self._about(trainer), arrays_of(trainer)
+            rules = self._rules(trainer)
+            about, arrays = self._about(trainer, rules), arrays_of(trainer)
             notes = {"program": readings_of(trainer)} if self.options is None else {}
             from_rank_0(self.world, lambda: self._found(trainer, rules, about, arrays, notes, settings, write_others))
             known = self.look(has_begun=True)
@@ -119,10 +120,12 @@ class Joining:
             batch=trainer.global_batch,
             by_samples=options.replica_weights != "equal",
             frozen=from_rank_0(self.world, lambda: f"{checksum_of(frozen)[0]:x}"),
+            sites_by_inputs=True,
         )
 
-    def _about(self, trainer: BaseTrainer) -> Report:
-        data = from_rank_0(self.world, lambda: site_of(trainer.samples, trainer.options))
+    def _about(self, trainer: BaseTrainer, rules: Rules) -> Report:
+        checksum = site_of if rules.sites_by_inputs else partial(fingerprint, shown=trainer.shown)
+        data = from_rank_0(self.world, lambda: checksum(trainer.samples, options=trainer.options))
         sizes = int(trainer.samples.count), trainer.global_batch
         return Report(data, *sizes, str(trainer.seed), held_out=trainer.held_out_count, ranks=self.world.size)
 
@@ -159,7 +162,7 @@ class Joining:
         """Raise `UsageError` unless the trainer is one of the run. Give a program's samples the run's normalisation."""
         own = stored(trainer.description, self.options), self._rules(trainer)
         agreed(self.world, lambda: refuse_differences(self.path, known.description, known.ledger.rules, *own))
-        if self._about(trainer).data != next(iter(known.ledger.sizes)):
+        if self._about(trainer, known.ledger.rules).data != next(iter(known.ledger.sizes)):
             self._admit_other_data(trainer, known)
         if known.program and known.ledger.run != self.name and (found := difference_from(known.program, trainer)):
             raise another_run(self.path, Change("the founder's code", found))
@@ -190,7 +193,8 @@ class Joining:
         known = self.look(has_begun=True)
         assert known is not None
         worker = TrainerWorker(trainer, self.rounds.run, callbacks, signals, known.ledger)
-        member = Member(world, self.rounds, self.name, self._about(trainer), worker, self._base, eval_every)
+        about = self._about(trainer, known.ledger.rules)
+        member = Member(world, self.rounds, self.name, about, worker, self._base, eval_every)
         signals.note(world, "opened", whole, known.ledger.step)
         if world.rank == 0:
             logger.info("%s: %s", self.path, _greeting(self.name, known.ledger))

@@ -31,6 +31,7 @@ class Rules(NamedTuple):
 
     A round has at most `every` steps of a member. `epochs` are passes over the data of all; `schedule_steps`, unless it
     is 0, replaces them. The schedule counts steps of `batch` samples. `frozen` is a checksum of the frozen weights.
+    With `sites_by_inputs`, data sets are known by `site_of`; in earlier runs, by their `fingerprint`.
     """
 
     every: int
@@ -41,6 +42,7 @@ class Rules(NamedTuple):
     batch: int
     by_samples: bool = True
     frozen: str = ""
+    sites_by_inputs: bool = False
 
 
 @dataclass(frozen=True)
