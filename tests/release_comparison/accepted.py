@@ -21,6 +21,7 @@ ACCEPTED = (
     Accepted(
         "command-.*-lr-.*", "fresh: .*", "A typed rate is no longer scaled to the batch. Stored runs keep theirs."
     ),
+    Accepted("combination-10", "fresh: .*", "Gossip takes longer steps with Adagrad. Stored runs keep their rule."),
 )
 
 GONE = ()
