@@ -26,7 +26,7 @@ EXACT = ["-O3", "-fno-fast-math", "-fno-unsafe-math-optimizations", "-pthread"]
 KERNELS = Extension(
     "mpitrain.kernels._native",
     sources=[
-        *(f"kernels/native/{name}.c" for name in ("module", "threads", "executor", "wire", "calls")),
+        *(f"kernels/native/{name}.c" for name in ("module", "threads", "executor", "wire", "calls", "bfloat16_tiles")),
         *sorted(glob("kernels/native/path_*.c")),
     ],
     depends=sorted(glob("kernels/native/*.[ch]")),
@@ -57,13 +57,23 @@ class BuildKernels(build_ext):
     def build_extension(self, extension: Extension) -> None:
         compile_in_turn = self.compiler.compile
 
+        def compile_again(source: str, options: dict[str, Any]) -> list[str]:
+            """Compile a source alone: a login node may have memory for only one compiler at a time."""
+            try:
+                return compile_in_turn([source], **options)
+            except CCompilerError:
+                if Path(source).stem != "bfloat16_tiles":
+                    raise
+            # These instructions need gcc 11 and binutils 2.36, or clang 12. Clusters mix such versions freely.
+            return compile_in_turn([source], **options | {"macros": [*options["macros"], ("WITHOUT_TILES", "1")]})
+
         def compile_at_once(sources: list[str], **options: Any) -> list[str]:
             # Only the three paths take long. On two cores they end sooner together than two and then one.
             with ThreadPoolExecutor(len(sources)) as pool:
                 results = {source: pool.submit(compile_in_turn, [source], **options) for source in sources}
             objects = []
-            for source, result in results.items():  # a login node may have memory for only one compiler at a time
-                objects += compile_in_turn([source], **options) if result.exception() else result.result()
+            for source, result in results.items():
+                objects += compile_again(source, options) if result.exception() else result.result()
             return objects
 
         self.compiler.compile = compile_at_once

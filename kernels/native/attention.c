@@ -2,7 +2,10 @@
 
    A task is one head of one sample. It packs the keys and values once, and takes the queries a block at a time. The
    scores of a block have a row for each key and a column for each query, so that the softmax runs down the lanes.
-   The loops are compiled twice: those that are not `varied` know nothing of windows, caps and dropout. */
+   The loops are compiled twice: those that are not `varied` know nothing of windows, caps and dropout.
+
+   All arrays may be bfloat16. Then the products can go to the `tiles` of bfloat16.h, for which the weights and their
+   gradients are rounded, as on a GPU. Else the vectors become float32 while they are packed. */
 
 enum { QUERIES = TILE_COLUMNS < 32 ? 32 : TILE_COLUMNS };
 
@@ -14,16 +17,27 @@ typedef struct {
     Argument low, high;             /* query i sees key j if low <= j - i <= high */
     Argument cap;                   /* 0: none */
     Argument samples, heads, draws; /* of dropout; all None without it */
+    Argument tiles;                 /* their address, or 0 */
     Argument dy, dq, dk, dv;        /* of the backward only */
 } Attention;
+
+/* The keys or the values of a head, packed: in panels, or for tiles as a left and as a right factor. */
+typedef struct {
+    Panels panels;
+    Packed left, right;
+} Keys;
 
 /* One head: its sizes, and where its work lies in the scratch. */
 typedef struct {
     Size sample, head, queries, keys, width;
+    const Tiles *tiles;                           /* or NULL */
     Size *by_one, *by_block, *in_panels, *listed; /* offsets: k, k * QUERIES, of column k in k and v; spare */
-    Panels k, v, block;
-    float *scores, *slopes, *dk, *dv;
-    int32_t *kept; /* of dropout: (groups of 8 keys, QUERIES), a bit for each key */
+    Keys k, v;
+    float *block, *scores, *slopes;
+    float *results, *dk, *dv; /* sums of a block's y or dq in bfloat16, and of the head's dk and dv */
+    Size step;                /* between their rows */
+    PackedStep *weights;      /* the scores or the slopes, for tiles */
+    int32_t *kept;            /* of dropout: (groups of 8 keys, QUERIES), a bit for each key */
     Ahead *ahead;
     Size begin, seen; /* the keys that the block of queries sees: the first, and how many */
     bool backward;
@@ -33,9 +47,12 @@ typedef struct {
 static size_t lay_out(Head *h, const Attention *p, char *scratch, bool backward) {
     h->backward = backward;
     h->queries = p->q.shape[1];
-    h->keys = h->k.rows = h->v.rows = p->k.shape[1];
+    h->keys = h->k.panels.rows = h->v.panels.rows = p->k.shape[1];
     h->width = p->q.shape[3];
-    Size wide = round_up(h->width, TILE_COLUMNS), longest = larger(larger(h->keys, wide), QUERIES), used = 0;
+    h->tiles = p->q.type == BFLOAT16 ? (const Tiles *)p->tiles.integer : NULL;
+    h->step = h->tiles ? round_up(h->width, SQUARE) : h->width;
+    Size wide = round_up(h->width, QUERIES), longest = larger(h->keys, wide), used = 0;
+    Size rows = h->tiles ? round_up(h->keys, SQUARE) : h->keys, steps = h->tiles ? packed_steps(rows, h->width) : 0;
 #define PLACE(array, count)                                                                                            \
     (array = (void *)((uintptr_t)scratch + used), used += round_up((count) * sizeof *array, CACHE_LINE))
     PLACE(h->ahead, 1);
@@ -43,34 +60,43 @@ static size_t lay_out(Head *h, const Attention *p, char *scratch, bool backward)
     PLACE(h->by_block, longest);
     PLACE(h->in_panels, longest);
     PLACE(h->listed, longest);
-    PLACE(h->k.numbers, h->keys * wide);
-    PLACE(h->v.numbers, h->keys * wide);
-    PLACE(h->block.numbers, QUERIES * wide);
-    PLACE(h->scores, h->keys * QUERIES);
-    PLACE(h->slopes, backward * h->keys * QUERIES);
-    PLACE(h->dk, backward * h->keys * h->width);
-    PLACE(h->dv, backward * h->keys * h->width);
+    PLACE(h->k.panels.numbers, h->tiles ? 0 : h->keys * round_up(h->width, TILE_COLUMNS));
+    PLACE(h->v.panels.numbers, h->tiles ? 0 : h->keys * round_up(h->width, TILE_COLUMNS));
+    PLACE(h->k.left.first, steps);
+    PLACE(h->v.left.first, backward * steps);
+    PLACE((backward ? &h->k : &h->v)->right.first, steps);
+    PLACE(h->weights, h->tiles ? packed_steps(rows, QUERIES) : 0);
+    PLACE(h->block, QUERIES * wide);
+    PLACE(h->results, (p->q.type == BFLOAT16) * QUERIES * h->step);
+    PLACE(h->scores, rows * QUERIES);
+    PLACE(h->slopes, backward * rows * QUERIES);
+    PLACE(h->dk, backward * rows * h->step);
+    PLACE(h->dv, backward * rows * h->step);
     PLACE(h->kept, p->draws.data ? (h->keys / 8 + 2) * QUERIES : 0);
 #undef PLACE
     return used;
 }
 
-/* Return this head's vector at a position of an array (batch, positions, heads, width). */
-INLINE float *vector_at(const Argument *array, const Head *h, Size position) {
-    return array->floats + h->sample * array->strides[0] + position * array->strides[1] + h->head * array->strides[2];
+/* Return the offset of this head's vector at a position of an array (batch, positions, heads, width). */
+INLINE Size vector_at(const Argument *array, const Head *h, Size position) {
+    return h->sample * array->strides[0] + position * array->strides[1] + h->head * array->strides[2];
 }
 
 /* Pack the vectors of `count` positions as the rows of a matrix. */
 static Panels pack_rows(const Head *h, const Argument *array, Size first, Size count, float *to) {
     for (Size i = 0; i < count; i++) h->listed[i] = i * array->strides[1];
-    pack_panels(vector_at(array, h, first), h->listed, count, 1, h->width, to);
+    pack_panels_of(array, vector_at(array, h, first), h->listed, count, 1, h->width, to);
     return (Panels){to, count};
 }
 
-/* The same as its columns. */
-static Panels pack_columns(const Head *h, const Argument *array, Size first, Size count) {
-    pack_panels(vector_at(array, h, first), h->by_one, h->width, array->strides[1], count, h->block.numbers);
-    return (Panels){h->block.numbers, h->width};
+/* Pack the vectors of `count` positions for tiles: as lines, or with the positions as the depth. */
+static Packed pack_vectors(const Head *h, const Argument *array, Size first, Size count, bool as_lines, bool is_right,
+                           void *to) {
+    const uint16_t *numbers = array->halves + vector_at(array, h, first);
+    for (Size i = 0; i < count; i++) h->listed[i] = i * array->strides[1];
+    Lines lines = {numbers, BFLOAT16, count, h->width, h->listed, h->by_one};
+    Lines across = {numbers, BFLOAT16, h->width, count, h->by_one, h->listed};
+    return h->tiles->pack(as_lines ? &lines : &across, is_right, to);
 }
 
 static Head open_head(const Attention *p, Size number, void *scratch, bool backward) {
@@ -81,8 +107,16 @@ static Head open_head(const Attention *p, Size number, void *scratch, bool backw
         h.by_block[k] = k * QUERIES;
         h.in_panels[k] = k / TILE_COLUMNS * panel_size(h.keys) + k % TILE_COLUMNS;
     }
-    pack_rows(&h, &p->k, 0, h.keys, h.k.numbers);
-    pack_rows(&h, &p->v, 0, h.keys, h.v.numbers);
+    if (!h.tiles) {
+        pack_rows(&h, &p->k, 0, h.keys, h.k.panels.numbers);
+        pack_rows(&h, &p->v, 0, h.keys, h.v.panels.numbers);
+        return h;
+    }
+    h.tiles->begin();
+    h.k.left = pack_vectors(&h, &p->k, 0, h.keys, true, false, h.k.left.first);
+    if (backward) h.v.left = pack_vectors(&h, &p->v, 0, h.keys, true, false, h.v.left.first);
+    if (backward) h.k.right = pack_vectors(&h, &p->k, 0, h.keys, false, true, h.k.right.first);
+    if (!backward) h.v.right = pack_vectors(&h, &p->v, 0, h.keys, false, true, h.v.right.first);
     return h;
 }
 
@@ -91,16 +125,70 @@ static void look_at_next_head(const Attention *p, const Head *h, Size number, Si
     const Argument *arrays[] = {&p->q, &p->k, &p->v, &p->y, &p->dy, &p->dq, &p->dk, &p->dv};
     Head next = {.sample = (number + 1) / p->q.shape[2] % p->q.shape[0], .head = (number + 1) % p->q.shape[2]};
     h->ahead->next = h->ahead->count = 0;
-    h->ahead->pairs = 4;
+    h->ahead->pairs = h->tiles ? 8 : 4;
     for (int i = 0; i < (h->backward ? 8 : 4); i++) {
         Size length = arrays[i]->shape[1];
         for (Size at = first * length / h->queries; at < (first + count) * length / h->queries; at++)
-            look_ahead(h->ahead, vector_at(arrays[i], &next, at), h->width);
+            look_ahead(h->ahead, arrays[i], vector_at(arrays[i], &next, at), h->width);
     }
 }
 
-/* Return the rows of packed keys or values from the first that is seen. */
+/* The three products of a block of `count` queries, from `first` on. Squares are (seen keys, QUERIES). */
+
+/* Return the rows of keys or values in panels from the first that is seen. */
 INLINE Panels seen_rows(const Head *h, Panels all) { return (Panels){all.numbers + h->begin * TILE_COLUMNS, all.rows}; }
+
+/* square = keys x^T, for the block's vectors of x. */
+static void multiply_into_square(const Head *h, const Keys *keys, const Argument *x, Size first, Size count,
+                                 float *square) {
+    if (h->tiles) {
+        Packed seen = {keys->left.first + h->begin / STEP_LINES * keys->left.steps, keys->left.steps};
+        Packed columns = pack_vectors(h, x, first, count, true, true, h->block);
+        h->tiles->multiply(&(TileProduct){seen, columns, h->seen, h->width, count, square, QUERIES, false, h->ahead});
+        return;
+    }
+    pack_panels_of(x, vector_at(x, h, first), h->by_one, h->width, x->strides[1], count, h->block);
+    Indexed seen = {seen_rows(h, keys->panels).numbers, TILE_COLUMNS, h->in_panels};
+    Panels columns = {h->block, h->width};
+    multiply(seen, h->seen, h->width, columns, round_up(count, LANES), square, QUERIES, false, h->ahead);
+}
+
+/* The block's vectors of out = square^T keys. Each is divided by its number of `totals`, unless that is NULL. */
+static void multiply_into_queries(const Head *h, const float *square, const Keys *keys, const Argument *out, Size first,
+                                  Size count, const float *totals) {
+    bool half = out->type == BFLOAT16;
+    float *sums = half ? h->results : out->floats + vector_at(out, h, first);
+    Size step = half ? h->step : out->strides[1];
+    if (h->tiles) {
+        Lines by_query = {square, FLOAT32, count, h->seen, h->by_one, h->by_block};
+        Packed weights = h->tiles->pack(&by_query, false, h->weights);
+        Packed seen = {keys->right.first + h->begin / STEP_DEPTH, keys->right.steps};
+        h->tiles->multiply(&(TileProduct){weights, seen, count, h->seen, h->width, sums, step, false, h->ahead});
+    } else {
+        Indexed by_query = {square, 1, h->by_block};
+        multiply(by_query, count, h->seen, seen_rows(h, keys->panels), h->width, sums, step, false, h->ahead);
+    }
+    for (Size i = 0; i < count; i++, sums += step) {
+        float share = totals ? 1 / totals[i] : 1;
+        FOR_VECTORS(j, n, totals ? h->width : 0, { store(sums + j, load(sums + j, n) * share, n); });
+        if (half) narrow(sums, out, vector_at(out, h, first + i), h->width);
+    }
+}
+
+/* The seen rows of sums = square x, or += that, for the block's vectors of x. */
+static void multiply_into_keys(const Head *h, const float *square, const Argument *x, Size first, Size count,
+                               float *sums, bool add) {
+    sums += h->begin * h->step;
+    if (h->tiles) {
+        Lines by_key = {square, FLOAT32, h->seen, count, h->by_block, h->by_one};
+        Packed weights = h->tiles->pack(&by_key, false, h->weights);
+        Packed rows = pack_vectors(h, x, first, count, false, true, h->block);
+        h->tiles->multiply(&(TileProduct){weights, rows, h->seen, count, h->width, sums, h->step, add, h->ahead});
+        return;
+    }
+    Indexed by_key = {square, QUERIES, h->by_one};
+    multiply(by_key, h->seen, count, pack_rows(h, x, first, count, h->block), h->width, sums, h->step, add, h->ahead);
+}
 
 /* Draw which weights of a block of queries are kept; see WeightDropout in mpitrain/ops/dropout.py. */
 static void draw_kept(const Attention *p, const Head *h, Size first) {
@@ -133,10 +221,13 @@ INLINE float dropout_scale(const Attention *p) {
 /* Find the keys that `count` queries see, at least one, and compute their scores, not scaled yet. */
 static void score(const Attention *p, Head *h, Size first, Size count) {
     h->begin = smaller(larger(0, first + p->low.integer), h->keys - 1);
-    h->seen = larger(1, smaller(first + count + p->high.integer, h->keys) - h->begin);
-    Indexed keys = {seen_rows(h, h->k).numbers, TILE_COLUMNS, h->in_panels};
-    multiply(keys, h->seen, h->width, pack_columns(h, &p->q, first, count), round_up(count, LANES), h->scores, QUERIES,
-             false, h->ahead);
+    Size end = larger(h->begin + 1, smaller(first + count + p->high.integer, h->keys));
+    if (h->tiles) { /* they read whole steps of the keys, and write whole squares of their gradients */
+        h->begin -= h->begin % STEP_DEPTH;
+        end = smaller(round_up(end, SQUARE), h->keys);
+    }
+    h->seen = end - h->begin;
+    multiply_into_square(h, &h->k, &p->q, first, count, h->scores);
     if (p->draws.data) draw_kept(p, h, first);
 }
 
@@ -183,14 +274,23 @@ INLINE void attend(const Attention *p, Size number, void *scratch, bool varied) 
             store(largests + column, largest, LANES);
             store(totals + column, where(total == splat(0), splat(INFINITY), total), LANES);
         }
-        Indexed powers = {h.scores, 1, h.by_block};
-        multiply(powers, count, seen, seen_rows(&h, h.v), h.width, vector_at(&p->y, &h, first), p->y.strides[1], false,
-                 h.ahead);
-        for (Size i = 0; i < count; i++) {
-            float *y = vector_at(&p->y, &h, first + i), share = 1 / totals[i];
-            FOR_VECTORS(j, n, h.width, { store(y + j, load(y + j, n) * share, n); });
+        multiply_into_queries(&h, h.scores, &h.v, &p->y, first, count, totals);
+        for (Size i = 0; i < count; i++)
             p->logsumexp.floats[number * h.queries + first + i] = largests[i] + logf(totals[i]);
-        }
+    }
+    if (h.tiles) h.tiles->end();
+}
+
+/* Write the inner product of y and dy for each of `count` queries. */
+static void list_deltas(const Attention *p, const Head *h, Size first, Size count, float *deltas) {
+    bool half = p->y.type == BFLOAT16;
+    for (Size i = 0; i < count; i++) {
+        Size y = vector_at(&p->y, h, first + i), dy = vector_at(&p->dy, h, first + i);
+        Vector sum = {0};
+        FOR_VECTORS(j, n, h->width, {
+            sum = multiply_add(load_as(half, p->y.data, y + j, n), load_as(half, p->dy.data, dy + j, n), sum);
+        });
+        deltas[i] = sum_of_lanes(sum);
     }
 }
 
@@ -199,8 +299,8 @@ INLINE void attend_backward(const Attention *p, Size number, void *scratch, bool
     float kept_scale = varied ? dropout_scale(p) : 0;
     /* Unless varied, the last block sees all keys, so it comes first: it overwrites dk and dv, and the others add. */
     if (varied) {
-        memset(h.dk, 0, h.keys * h.width * sizeof(float));
-        memset(h.dv, 0, h.keys * h.width * sizeof(float));
+        memset(h.dk, 0, h.keys * h.step * sizeof(float));
+        memset(h.dv, 0, h.keys * h.step * sizeof(float));
     }
     for (Size first = (h.queries - 1) / QUERIES * QUERIES; first >= 0; first -= QUERIES) {
         Size count = smaller(QUERIES, h.queries - first);
@@ -208,16 +308,9 @@ INLINE void attend_backward(const Attention *p, Size number, void *scratch, bool
         score(p, &h, first, count);
         Size seen = h.seen;
         bool adds = varied || first + count < h.queries;
-        Indexed values = {seen_rows(&h, h.v).numbers, TILE_COLUMNS, h.in_panels};
-        Panels dy = pack_columns(&h, &p->dy, first, count);
-        multiply(values, seen, h.width, dy, round_up(count, LANES), h.slopes, QUERIES, false, h.ahead);
+        multiply_into_square(&h, &h.v, &p->dy, first, count, h.slopes);
         float deltas[QUERIES] = {0};
-        for (Size i = 0; i < count; i++) {
-            const float *y = vector_at(&p->y, &h, first + i), *slope = vector_at(&p->dy, &h, first + i);
-            Vector sum = {0};
-            FOR_VECTORS(j, n, h.width, { sum = multiply_add(load(y + j, n), load(slope + j, n), sum); });
-            deltas[i] = sum_of_lanes(sum);
-        }
+        list_deltas(p, &h, first, count, deltas);
         for (Size column = 0; column < count; column += LANES) {
             Size n = smaller(LANES, count - column);
             Vector logsumexp = load(p->logsumexp.floats + number * h.queries + first + column, n);
@@ -231,19 +324,15 @@ INLINE void attend_backward(const Attention *p, Size number, void *scratch, bool
                 store(h.slopes + at, ((varied ? slope * factors : slope) - delta) * derivative * chance, LANES);
             }
         }
-        Indexed chances = {h.scores, QUERIES, h.by_one}, slopes = {h.slopes, QUERIES, h.by_one};
-        multiply(chances, seen, count, pack_rows(&h, &p->dy, first, count, h.block.numbers), h.width,
-                 h.dv + h.begin * h.width, h.width, adds, h.ahead);
-        multiply(slopes, seen, count, pack_rows(&h, &p->q, first, count, h.block.numbers), h.width,
-                 h.dk + h.begin * h.width, h.width, adds, h.ahead);
-        Indexed by_query = {h.slopes, 1, h.by_block};
-        multiply(by_query, count, seen, seen_rows(&h, h.k), h.width, vector_at(&p->dq, &h, first), p->dq.strides[1],
-                 false, h.ahead);
+        multiply_into_keys(&h, h.scores, &p->dy, first, count, h.dv, adds);
+        multiply_into_keys(&h, h.slopes, &p->q, first, count, h.dk, adds);
+        multiply_into_queries(&h, h.slopes, &h.k, &p->dq, first, count, NULL);
     }
     for (Size key = 0; key < h.keys; key++) {
-        memcpy(vector_at(&p->dk, &h, key), h.dk + key * h.width, h.width * sizeof(float));
-        memcpy(vector_at(&p->dv, &h, key), h.dv + key * h.width, h.width * sizeof(float));
+        narrow(h.dk + key * h.step, &p->dk, vector_at(&p->dk, &h, key), h.width);
+        narrow(h.dv + key * h.step, &p->dv, vector_at(&p->dv, &h, key), h.width);
     }
+    if (h.tiles) h.tiles->end();
 }
 
 /* Return whether there is a cap or dropout, or a key that the last query does not see. */
@@ -262,8 +351,10 @@ static void attention_backward_work(const void *job, Size number, Size stop, voi
 
 static const char *run_attention(const Attention *p, bool backward) {
     const Argument *arrays[] = {&p->q, &p->k, &p->v, &p->y, &p->dy, &p->dq, &p->dk, &p->dv};
-    for (int i = 0; i < (backward ? 8 : 4); i++)
+    for (int i = 0; i < (backward ? 8 : 4); i++) {
         if (last_axis_has_gaps(arrays[i])) return "the numbers of a head have gaps";
+        if (arrays[i]->type != p->q.type) return "expected arrays of one type";
+    }
     if (!p->q.size || !p->k.size) return "expected queries and keys";
     if (p->draws.data && (p->draws.size != DRAWS || !p->samples.data || !p->heads.data))
         return "dropout: expected samples, heads and six numbers";
@@ -276,11 +367,11 @@ static const char *attention(const void *arguments) { return run_attention(argum
 static const char *attention_backward(const void *arguments) { return run_attention(arguments, true); }
 
 #define ATTENTION_PARAMETERS(results)                                                                                  \
-    {"q", FLOAT32 | STRIDED, "bqhw"}, {"k", FLOAT32 | STRIDED, "bkhw"}, {"v", FLOAT32 | STRIDED, "bkhw"},              \
-        {"y", FLOAT32 | STRIDED | results, "bqhw"}, {"logsumexp", FLOAT32 | results, "bhq"},                           \
+    {"q", FACTORS | STRIDED, "bqhw"}, {"k", FACTORS | STRIDED, "bkhw"}, {"v", FACTORS | STRIDED, "bkhw"},              \
+        {"y", FACTORS | STRIDED | results, "bqhw"}, {"logsumexp", FLOAT32 | results, "bhq"},                           \
         {"mask", BYTES | OPTIONAL, "bk"}, {"scale", NUMBER}, {"low", INTEGER}, {"high", INTEGER}, {"cap", NUMBER},     \
-        {"samples", INT64 | OPTIONAL, "b"}, {"heads", INT64 | OPTIONAL, "h"}, {                                        \
-        "draws", INT64 | OPTIONAL, "d"                                                                                 \
+        {"samples", INT64 | OPTIONAL, "b"}, {"heads", INT64 | OPTIONAL, "h"}, {"draws", INT64 | OPTIONAL, "d"}, {      \
+        "tiles", INTEGER                                                                                               \
     }
 
 static const Kernel ATTENTION = {"attention", attention, {ATTENTION_PARAMETERS(WRITTEN)}};
@@ -288,7 +379,7 @@ static const Kernel ATTENTION = {"attention", attention, {ATTENTION_PARAMETERS(W
 static const Kernel ATTENTION_BACKWARD = {"attention_backward",
                                           attention_backward,
                                           {ATTENTION_PARAMETERS(0),
-                                           {"dy", FLOAT32 | STRIDED, "bqhw"},
-                                           {"dq", FLOAT32 | STRIDED | WRITTEN, "bqhw"},
-                                           {"dk", FLOAT32 | STRIDED | WRITTEN, "bkhw"},
-                                           {"dv", FLOAT32 | STRIDED | WRITTEN, "bkhw"}}};
+                                           {"dy", FACTORS | STRIDED, "bqhw"},
+                                           {"dq", FACTORS | STRIDED | WRITTEN, "bqhw"},
+                                           {"dk", FACTORS | STRIDED | WRITTEN, "bkhw"},
+                                           {"dv", FACTORS | STRIDED | WRITTEN, "bkhw"}}};

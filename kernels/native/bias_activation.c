@@ -58,6 +58,8 @@ static void activate(int activation, const float *x, const float *bias, float *y
     if (activation == GELU_EXACT) activate_by(GELU_EXACT, x, bias, y, slopes, count);
 }
 
+INLINE bool has_slope(int activation) { return activation == GELU || activation == SILU || activation == GELU_EXACT; }
+
 static bool is_activation(int64_t number) { return IDENTITY <= number && number <= GELU_EXACT; }
 
 typedef struct {
@@ -84,7 +86,7 @@ static const char *bias_activation(const void *arguments) {
 static const Kernel BIAS_ACTIVATION = {"bias_activation",
                                        bias_activation,
                                        {{"x", FLOATS | CUT, "rw"},
-                                        {"bias", FLOAT32 | OPTIONAL, "w"},
+                                        {"bias", FLOATS | OPTIONAL, "w"},
                                         {"y", FLOATS | CUT | WRITTEN, "rw"},
                                         {"slope", FLOATS | CUT | WRITTEN | OPTIONAL, "rw"},
                                         {"activation", INTEGER}},

@@ -22,21 +22,33 @@ typedef struct {
 #define BORDER_PARAMETERS                                                                                              \
     {"top", INTEGER}, {"left", INTEGER}, {"mode_down", INTEGER}, { "mode_across", INTEGER }
 
-/* out[image, top + y, left + x] = images[image, y, x], and the padding around it. `out` may be any band of its rows. */
+/* out[image, top + y, left + x] = images[image, y, x], and the padding around it. `out` may be any band of its rows.
+   Images of bfloat16 may become float32 on the way. */
 typedef struct {
     Argument images, out;
     Border border;
 } Pad;
 
-/* Fill the pixels from `start` to `stop` of a padded row, which lie beside the image's row `from`. */
-static void pad_pixels(const Pad *p, const float *from, float *to, Size start, Size stop) {
+/* Copy `count` numbers of the images, from number `from` on. */
+INLINE void copy_pixels(const Pad *p, Size from, Size count, Size to) {
+    if (p->images.type == FLOAT32) {
+        FOR_VECTORS(i, n, count, { store(p->out.floats + to + i, load(p->images.floats + from + i, n), n); });
+    } else if (p->out.type == FLOAT32) {
+        widen_bfloat16(p->images.halves + from, count, p->out.floats + to);
+    } else {
+        memcpy(p->out.halves + to, p->images.halves + from, count * sizeof(uint16_t));
+    }
+}
+
+/* Fill the pixels from `start` to `stop` of the padded row at `to`, which lie beside the image's row at `from`. */
+static void pad_pixels(const Pad *p, Size from, Size to, Size start, Size stop) {
     Size channels = p->out.shape[3];
     for (Size x = start; x < stop; x++) {
         Size source = source_of(x - p->border.left.integer, p->images.shape[2], p->border.mode_across.integer);
         if (source < 0) {
-            memset(to + x * channels, 0, channels * sizeof(float));
+            memset(number_at(&p->out, to + x * channels), 0, channels * bytes_of_number(&p->out));
         } else {
-            memcpy(to + x * channels, from + source * channels, channels * sizeof(float));
+            copy_pixels(p, from + source * channels, channels, to + x * channels);
         }
     }
 }
@@ -46,15 +58,14 @@ static void pad_work(const void *job, Size start, Size stop, void *scratch) {
     Size height = p->images.shape[1], channels = p->out.shape[3], left = p->border.left.integer;
     Size within = p->images.shape[2] * channels, length = p->out.shape[2] * channels;
     for (Size row = start; row < stop; row++) {
-        Size image = row / p->out.shape[1];
+        Size image = row / p->out.shape[1], to = row * length;
         Size y = source_of(row % p->out.shape[1] - p->border.top.integer, height, p->border.mode_down.integer);
-        float *to = p->out.floats + row * length;
         if (y < 0) {
-            memset(to, 0, length * sizeof(float));
+            memset(number_at(&p->out, to), 0, length * bytes_of_number(&p->out));
             continue;
         }
-        const float *from = p->images.floats + (image * height + y) * within;
-        FOR_VECTORS(i, n, within, { store(to + left * channels + i, load(from + i, n), n); });
+        Size from = (image * height + y) * within;
+        copy_pixels(p, from, within, to + left * channels);
         pad_pixels(p, from, to, 0, left);
         pad_pixels(p, from, to, left + p->images.shape[2], p->out.shape[2]);
     }
@@ -65,11 +76,12 @@ static const char *pad(const void *arguments) {
     const Size *inner = p->images.shape, *outer = p->out.shape;
     int64_t left = p->border.left.integer;
     if (left < 0 || left > outer[2] - inner[2]) return "the images do not fit";
+    if (p->images.type == FLOAT32 && p->out.type != FLOAT32) return "expected out as wide as the images";
     return run_tasks(pad_work, p, outer[0] * outer[1], grain_of(outer[2] * outer[3]), 0);
 }
 
 static const Kernel PAD = {
-    "pad", pad, {{"images", FLOAT32, "bhwc"}, {"out", FLOAT32 | WRITTEN, "byxc"}, BORDER_PARAMETERS}};
+    "pad", pad, {{"images", FACTORS, "bhwc"}, {"out", FACTORS | WRITTEN, "byxc"}, BORDER_PARAMETERS}};
 
 /* Return the first number of a row of pixels, or of windows, of an array (batch, height, ...). */
 INLINE float *row_at(const Argument *array, Size row) {

@@ -61,10 +61,11 @@ static const char *cross_entropy(const void *arguments) {
 
 static const Kernel CROSS_ENTROPY = {"cross_entropy",
                                      cross_entropy,
-                                     {{"logits", FLOAT32, "rc"},
-                                      {"labels", INT64, "r"},
-                                      {"gradient", FLOAT32 | WRITTEN, "rc"},
-                                      {"losses", FLOAT64 | WRITTEN, "r"},
-                                      {"right", BYTES | WRITTEN, "r"},
+                                     {{"logits", FLOATS | CUT, "rc"},
+                                      {"labels", INT64 | CUT, "r"},
+                                      {"gradient", FLOATS | CUT | WRITTEN, "rc"},
+                                      {"losses", FLOAT64 | CUT | WRITTEN, "r"},
+                                      {"right", BYTES | CUT | WRITTEN, "r"},
                                       {"scale", NUMBER},
-                                      {"smoothing", NUMBER}}};
+                                      {"smoothing", NUMBER}},
+                                     in_pieces};

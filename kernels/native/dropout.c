@@ -93,29 +93,35 @@ typedef struct {
     Argument mask, x, out, scale;
 } Dropout;
 
-static void dropout_work(const void *job, Size start, Size stop, void *scratch) {
-    const Dropout *p = job;
+INLINE void drop_rows(bool half, const Dropout *p, Size start, Size stop) {
     Size width = p->x.shape[1];
     Integers own_bit = ((Integers){0} + 1) << lane_numbers();
     float scale = p->scale.number;
     for (Size row = start; row < stop; row++) {
         const uint8_t *mask = p->mask.bytes + row * p->mask.shape[1];
-        const float *x = p->x.floats + row * width;
-        float *out = p->out.floats + row * width;
+        const void *x = number_at(&p->x, row * width);
+        void *out = number_at(&p->out, row * width);
         FOR_VECTORS(j, n, width, {
             int32_t bits = (mask[j >> 3] | (n > 8 ? mask[(j >> 3) + 1] << 8 : 0)) >> (j & 7);
-            store(out + j, load(x + j, n) * scale * where((own_bit & bits) == own_bit, splat(1), splat(0)), n);
+            Vector kept = where((own_bit & bits) == own_bit, splat(1), splat(0));
+            store_as(half, out, j, load_as(half, x, j, n) * scale * kept, n);
         });
     }
+}
+
+static void dropout_work(const void *job, Size start, Size stop, void *scratch) {
+    const Dropout *p = job;
+    p->x.type == BFLOAT16 ? drop_rows(true, p, start, stop) : drop_rows(false, p, start, stop);
 }
 
 static const char *dropout(const void *arguments) {
     const Dropout *p = arguments;
     if (p->mask.shape[1] != divide_up(p->x.shape[1], 8)) return "expected a bit of the mask for each number";
+    if (p->x.type != p->out.type) return "expected x and out of one type";
     return run_tasks(dropout_work, p, p->x.shape[0], grain_of(p->x.shape[1]), 0);
 }
 
 static const Kernel DROPOUT = {
     "dropout",
     dropout,
-    {{"mask", BYTES, "rb"}, {"x", FLOAT32, "rw"}, {"out", FLOAT32 | WRITTEN, "rw"}, {"scale", NUMBER}}};
+    {{"mask", BYTES, "rb"}, {"x", FACTORS, "rw"}, {"out", FACTORS | WRITTEN, "rw"}, {"scale", NUMBER}}};

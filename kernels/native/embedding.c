@@ -9,9 +9,10 @@ static void scatter_add_work(const void *job, Size start, Size stop, void *scrat
     const ScatterAdd *p = job;
     Size width = p->table.shape[1];
     for (Size row = 0; row < p->ids.size; row++) {
-        const float *from = p->rows.floats + row * width + start;
+        const void *from = number_at(&p->rows, row * width + start);
         float *to = p->table.floats + p->ids.integers[row] * width + start;
-        FOR_VECTORS(j, n, stop - start, { store(to + j, load(to + j, n) + load(from + j, n), n); });
+        FOR_VECTORS(j, n, stop - start,
+                    { store(to + j, load(to + j, n) + load_as(p->rows.type == BFLOAT16, from, j, n), n); });
     }
 }
 
@@ -23,4 +24,4 @@ static const char *scatter_add(const void *arguments) {
 }
 
 static const Kernel SCATTER_ADD = {
-    "scatter_add", scatter_add, {{"table", FLOAT32 | WRITTEN, "tw"}, {"ids", INT64, "r"}, {"rows", FLOAT32, "rw"}}};
+    "scatter_add", scatter_add, {{"table", FLOAT32 | WRITTEN, "tw"}, {"ids", INT64, "r"}, {"rows", FACTORS, "rw"}}};

@@ -234,4 +234,4 @@ static const char *integer_matmul(const void *arguments) {
     return fault;
 }
 
-static const Kernel INTEGER_MATMUL = {"integer_matmul", integer_matmul, {PRODUCT_PARAMETERS}};
+static const Kernel INTEGER_MATMUL = {"integer_matmul", integer_matmul, {PRODUCT_PARAMETERS(FLOAT32)}};

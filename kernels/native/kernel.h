@@ -32,10 +32,11 @@ enum {
     WRITTEN = 1 << 8,
     OPTIONAL = 1 << 9,   /* may be None; its data are NULL then */
     STRIDED = 1 << 10,   /* need not be contiguous */
-    CUT = 1 << 11,       /* pieces.c may cut it along its first axis; all arrays of half types must say so */
+    CUT = 1 << 11,       /* pieces.c may cut it along its first axis; else it widens a half type as a whole */
     SUMMED_UP = 1 << 12, /* float64 sums over that axis: those of the pieces are added */
     HALVES = FLOAT16 | BFLOAT16,
     FLOATS = FLOAT32 | HALVES,
+    FACTORS = FLOAT32 | BFLOAT16, /* what products take */
 };
 
 typedef struct {
@@ -83,6 +84,9 @@ const char *run_tasks(Work *work, const void *job, Size count, Size grain, size_
 int thread_count(void);
 void set_thread_count(int threads);
 
+#define PRAGMA_OF(text) _Pragma(#text)
+#define PRAGMA(text) PRAGMA_OF(text)
+
 #define INLINE static inline __attribute__((always_inline))
 
 /* Elements of a task that makes one pass over them: some 10 us, against 1 us to hand it to another thread. */
@@ -92,6 +96,22 @@ INLINE Size smaller(Size a, Size b) { return a < b ? a : b; }
 INLINE Size larger(Size a, Size b) { return a > b ? a : b; }
 INLINE Size divide_up(Size a, Size b) { return (a + b - 1) / b; }
 INLINE Size round_up(Size a, Size b) { return divide_up(a, b) * b; }
+
+INLINE uint32_t bits_of(float x) {
+    uint32_t bits;
+    memcpy(&bits, &x, sizeof bits);
+    return bits;
+}
+
+INLINE float float_of(uint32_t bits) {
+    float x;
+    memcpy(&x, &bits, sizeof x);
+    return x;
+}
+
+/* Of an array of float32 or a half type. */
+INLINE Size bytes_of_number(const Argument *array) { return array->type == FLOAT32 ? 4 : 2; }
+INLINE void *number_at(const Argument *array, Size offset) { return array->bytes + offset * bytes_of_number(array); }
 
 /* Return the first cache line of memory that has one to spare. What aligned_alloc cuts off instead would keep glibc
    from using the same memory for the next call. */

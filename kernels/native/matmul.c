@@ -10,7 +10,9 @@
    stay in the second-level cache (Goto and van de Geijn 2008). The depth is cut by its own size and the result's alone,
    so the bits do not depend on the number of threads.
 
-   b may be bfloat16: it becomes float32 on its way into the panels. */
+   Each array may be bfloat16; sums are always float32. If both factors are, they can go to the `tiles` of bfloat16.h.
+   Else they become float32 while they are packed. Tiles, and results of bfloat16, have their sums in the scratch, from
+   where each is rounded once. */
 
 enum {
     GROUP_ROWS = 8 * TILE_ROWS, /* of a, looked up and packed at a time */
@@ -22,6 +24,10 @@ enum {
     SMALL_RESULT = 1 << 15,     /* elements; for a smaller one, threads also share the depth */
     SMALL_FACTORS = 1 << 14,    /* elements of both, up to which prefetching costs more than it saves */
     MOST_PARTS = 16,
+    TILES_DEPTH = 768,   /* of a block for tiles: a group of a fills the first-level cache */
+    TILES_COLUMNS = 128, /* whose sums are finished at a time */
+    SUMMED_ROWS = 1024,  /* of a block whose sums wait in the scratch for the next block of the depth */
+    WIDE_STEP = MOST_DEPTH + CACHE_LINE / sizeof(float), /* between widened rows of a, for different cache sets */
 };
 
 /* A block of b has PACKED_B elements, and a group of rows runs along CACHED_B of them at a time. The wider a block is,
@@ -78,97 +84,8 @@ static void list_offsets(const Axes *axes, Size start, Size count, Size *offsets
     }
 }
 
-/* Copy four numbers of each of the six rows of a strip, column after column. */
-INLINE void transpose_strip(const float *a, const Size *rows, float *strip) {
-    Four low[3], high[3], *to = (Four *)strip;
-    for (int i = 0; i < 3; i++) {
-        Four even = *(Four *)(a + rows[2 * i]), odd = *(Four *)(a + rows[2 * i + 1]);
-        low[i] = SHUFFLE(even, odd, 0, 4, 1, 5);
-        high[i] = SHUFFLE(even, odd, 2, 6, 3, 7);
-    }
-    to[0] = SHUFFLE(low[0], low[1], 0, 1, 4, 5);
-    to[1] = SHUFFLE(low[2], low[0], 0, 1, 6, 7);
-    to[2] = SHUFFLE(low[1], low[2], 2, 3, 6, 7);
-    to[3] = SHUFFLE(high[0], high[1], 0, 1, 4, 5);
-    to[4] = SHUFFLE(high[2], high[0], 0, 1, 6, 7);
-    to[5] = SHUFFLE(high[1], high[2], 2, 3, 6, 7);
-}
-
-/* Copy a[rows[i] + offsets[k]] into strips of depth x TILE_ROWS. */
-static void pack_strips(const float *a, const Size *rows, Size count, const Size *offsets, Size depth, float *strips) {
-    bool in_fours = true;
-    for (Size k = 0; in_fours && k + 4 <= depth; k += 4) in_fours = are_four_in_a_row(offsets + k);
-    for (Size first = 0, run; first < count; first += run, strips += run * depth) {
-        for (run = 1; first + run < count && rows[first + run] == rows[first] + run;) run++;
-        run -= run % TILE_ROWS; /* whole strips whose rows are adjacent */
-        for (Size k = 0; k < depth && run; k++) {
-            const float *from = a + rows[first] + offsets[k], *end = from + run;
-            const float *later = a + rows[first] + offsets[smaller(k + 8, depth - 1)];
-            for (Size i = 0; i < run; i += CACHE_LINE / sizeof(float)) __builtin_prefetch(later + i);
-            __builtin_prefetch(later + run - 1);
-            for (float *to = strips + k * TILE_ROWS; from < end; from += TILE_ROWS, to += depth * TILE_ROWS)
-                memcpy(to, from, TILE_ROWS * sizeof(float));
-        }
-        if (run) continue;
-        run = smaller(TILE_ROWS, count - first);
-        Size done = in_fours && run == TILE_ROWS ? depth - depth % 4 : 0;
-        for (Size k = 0; k < done; k += 4) transpose_strip(a + offsets[k], rows + first, strips + k * TILE_ROWS);
-        for (Size i = 0; i < run; i++)
-            for (Size k = done; k < depth; k++) strips[k * TILE_ROWS + i] = a[rows[first + i] + offsets[k]];
-    }
-}
-
-typedef uint16_t Halves __attribute__((vector_size(2 * LANES)));
-typedef uint32_t FourWords __attribute__((vector_size(16)));
-
-INLINE Vector load_bfloat16(const uint16_t *from) {
-    Halves halves;
-    memcpy(&halves, from, sizeof halves);
-    return (Vector)(CONVERTED(halves, Words) << 16);
-}
-
-/* Copy 8 adjacent numbers of each of 4 columns into 8 rows of a panel. They are transposed in pairs. */
-INLINE void transpose_bfloat16(const uint16_t *from, Size step, float *to) {
-    Four pairs[4];
-    FourWords rows[4];
-    for (int i = 0; i < 4; i++) memcpy(pairs + i, from + i * step, sizeof *pairs);
-    transpose_four((float *)pairs, 4, (float *)rows, 4);
-    int low = __BYTE_ORDER__ == __ORDER_BIG_ENDIAN__; /* which of a pair is in the low bits */
-    for (int i = 0; i < 4; i++) {
-        *(Four *)(to + (2 * i + low) * TILE_COLUMNS) = (Four)(rows[i] << 16);
-        *(Four *)(to + (2 * i + 1 - low) * TILE_COLUMNS) = (Four)(rows[i] & 0xFFFF0000u);
-    }
-}
-
-/* Do what pack_panels does, for a b of bfloat16. */
-static void pack_bfloat16(const uint16_t *b, const Size *offsets, Size depth, Size step, Size columns, float *panels) {
-    Size done = step == 1 ? columns - columns % TILE_COLUMNS : 0;
-    for (Size k = 0; k < depth && done; k++) {
-        const uint16_t *from = b + offsets[k], *later = b + offsets[smaller(k + 8, depth - 1)];
-        float *to = panels + k * TILE_COLUMNS;
-        for (Size j = 0; j < done; j += TILE_COLUMNS, to += panel_size(depth)) {
-            for (int i = 0; i < TILE_COLUMNS; i += CACHE_LINE / sizeof *b) __builtin_prefetch(later + j + i);
-            for (int i = 0; i < TILE_COLUMNS; i += LANES) store(to + i, load_bfloat16(from + j + i), LANES);
-        }
-    }
-    Size adjacent = 1; /* numbers at the beginning of a column */
-    while (adjacent < depth && offsets[adjacent] == offsets[0] + adjacent) adjacent++;
-    for (Size j = done; j < round_up(columns, LANES); j += 4) {
-        float *to = panels + j / TILE_COLUMNS * panel_size(depth) + j % TILE_COLUMNS;
-        Size k = 0;
-        for (; j + 4 <= columns && k + 8 <= adjacent; k += 8) {
-            __builtin_prefetch(b + offsets[k] + smaller(j + 8 + k / 8 % 4, columns - 1) * step);
-            transpose_bfloat16(b + offsets[k] + j * step, step, to + k * TILE_COLUMNS);
-        }
-        for (; k < depth; k++)
-            for (int i = 0; i < 4; i++)
-                to[k * TILE_COLUMNS + i] =
-                    j + i < columns ? float_of((uint32_t)b[offsets[k] + (j + i) * step] << 16) : 0;
-    }
-}
-
 typedef struct {
-    Argument a, b, out, bias, slope, activation, add, unfused;
+    Argument a, b, out, bias, slope, activation, add, unfused, tiles;
 } Matmul;
 
 typedef struct {
@@ -178,16 +95,24 @@ typedef struct {
     Size block_rows, block_depth, block_columns, part_depth;
     Size row_blocks, column_blocks, parts, tasks;
     bool packs_a;
-    float *partial; /* stack x parts x rows x columns, if the depth is shared */
+    const Tiles *tiles; /* or NULL */
+    Size group_rows;
+    Size sums_step, sums_rows; /* of the sums in the scratch; 0 if they are in `out` or `partial` */
+    float *partial;            /* stack x parts x part_rows x part_columns, if the depth is shared */
+    Size part_rows, part_columns;
 } Product;
 
 /* The scratch of a thread. */
 typedef struct {
-    Size a_offsets[MOST_DEPTH], b_offsets[MOST_DEPTH], packed_offsets[MOST_DEPTH];
+    Size a_offsets[TILES_DEPTH], b_offsets[TILES_DEPTH], packed_offsets[MOST_DEPTH], wide_offsets[MOST_DEPTH];
     Ahead ahead;
+    float *bias, *sums; /* behind the panels */
+    Size *columns;      /* their offsets in b, for tiles */
     _Alignas(CACHE_LINE) float strips[GROUP_ROWS * MOST_DEPTH];
-    _Alignas(CACHE_LINE) float panels[]; /* and behind them the bias */
+    _Alignas(CACHE_LINE) float panels[];
 } ProductScratch;
+
+_Static_assert(STEP_LINES *TILES_DEPTH <= 2 * GROUP_ROWS * MOST_DEPTH, "the strips hold a group for tiles, too");
 
 /* A block of the result, and a block of the depth. */
 typedef struct {
@@ -223,14 +148,14 @@ static Block next_block(const Product *p, Block block) {
 /* Look ahead to some runs of `length` numbers of an array, whose offsets count from its number `base`. */
 static void look_at_runs(Ahead *ahead, const Argument *array, Size base, const Axes *runs, Size first, Size count,
                          Size length) {
-    Size offsets[MOST_DEPTH], bytes = array->type == BFLOAT16 ? 2 : 4;
-    count = smaller(count, MOST_DEPTH);
+    Size offsets[TILES_DEPTH];
+    count = smaller(count, TILES_DEPTH);
     if (runs->count == 1 && runs->strides[0] == length) {
-        look_at_bytes(ahead, array->bytes + (base + first * length) * bytes, count * length * bytes);
+        look_ahead(ahead, array, base + first * length, count * length);
         return;
     }
     list_offsets(runs, first, count, offsets);
-    for (Size i = 0; i < count; i++) look_at_bytes(ahead, array->bytes + (base + offsets[i]) * bytes, length * bytes);
+    for (Size i = 0; i < count; i++) look_ahead(ahead, array, base + offsets[i], length);
 }
 
 static Size offset_of(const Axes *axes, Size number) {
@@ -241,21 +166,59 @@ static Size offset_of(const Axes *axes, Size number) {
 
 INLINE bool is_one_run(const Axes *axes) { return axes->count == 1 && axes->strides[0] == 1; }
 
+INLINE bool is_transposed(const Product *p) { return p->a_depth.strides[p->a_depth.count - 1] != 1; }
+
+/* Return whether the sums are apart from `out`, and need `finish_row`. */
+INLINE bool has_own_sums(const Product *p) { return p->tiles || p->given->out.type == BFLOAT16; }
+
+/* Return whether a block completes its sums. */
+INLINE bool ends_sums(const Product *p, const Block *block) {
+    return !p->partial && block->k + block->depth == p->depth;
+}
+
+/* Return where the sums of a row begin that are not in `out`, and the `step` to the next row. */
+static float *sums_of_row(const Product *p, const Block *block, Size row, float *in_scratch, Size *step) {
+    *step = p->partial ? p->part_columns : p->sums_step;
+    if (p->partial)
+        return p->partial + ((block->stack * p->parts + block->part) * p->part_rows + row) * *step + block->column;
+    return p->depth > p->block_depth ? in_scratch + (row - block->first_row) * *step : in_scratch;
+}
+
+/* List what a group of rows writes outside the cache: its results, or for tiles the next group's sums. */
+static void look_at_results(const Product *p, const Block *block, Size row, Size rows, ProductScratch *scratch) {
+    const Argument *out = &p->given->out, *slope = &p->given->slope;
+    Ahead *ahead = &scratch->ahead;
+    if (ends_sums(p, block)) {
+        Size first = block->stack * out->strides[0] + block->column;
+        Axes of_slope = {1, {p->rows}, {p->columns}, p->rows};
+        look_at_runs(ahead, out, first, &p->out_rows, row, rows, block->columns);
+        first = block->stack * p->rows * p->columns + block->column;
+        if (slope->data) look_at_runs(ahead, slope, first, &of_slope, row, rows, block->columns);
+    }
+    if (p->tiles && p->sums_rows > p->group_rows && row + rows < block->end_row) {
+        Size step;
+        const float *later = sums_of_row(p, block, row + rows, scratch->sums, &step);
+        look_at_bytes(ahead, later, rows * step * sizeof(float));
+    }
+}
+
 /* List what the tiles of a group of rows prefetch: the next group of a, and in the last groups of a block, the next
    block of b. */
-static void plan_ahead(const Product *p, const Block *block, const Block *next, Size row, Ahead *ahead) {
+static void plan_ahead(const Product *p, const Block *block, const Block *next, Size row, ProductScratch *scratch) {
     const Argument *a = &p->given->a, *b = &p->given->b;
+    Ahead *ahead = &scratch->ahead;
     ahead->next = ahead->count = ahead->pairs = 0;
     if (a->size + b->size <= SMALL_FACTORS) return;
-    Size rows = smaller(GROUP_ROWS, block->end_row - row), left = block->end_row - row;
+    Size rows = smaller(p->group_rows, block->end_row - row), left = block->end_row - row;
+    if (p->sums_step) look_at_results(p, block, row, rows, scratch);
     const Block *of_a = rows < left ? block : next;
-    Size first = rows < left ? row + rows : next->first_row, count = smaller(GROUP_ROWS, of_a->end_row - first);
+    Size first = rows < left ? row + rows : next->first_row, count = smaller(p->group_rows, of_a->end_row - first);
     if (is_one_run(&p->a_depth)) {
         look_at_runs(ahead, a, of_a->a + of_a->k, &p->a_rows, first, count, of_a->depth);
     } else if (is_one_run(&p->a_rows)) {
         look_at_runs(ahead, a, of_a->a + first, &p->a_depth, of_a->k, of_a->depth, count);
     }
-    Size last_rows = smaller(3 * GROUP_ROWS, block->end_row - block->first_row);
+    Size last_rows = smaller((p->tiles ? 12 : 3) * p->group_rows, block->end_row - block->first_row);
     if (left - rows < last_rows) {
         Size runs = p->b_step == 1 ? next->depth : next->columns;
         Size from = runs - runs * smaller(left, last_rows) / last_rows, to = runs - runs * (left - rows) / last_rows;
@@ -266,126 +229,253 @@ static void plan_ahead(const Product *p, const Block *block, const Block *next, 
             look_at_runs(ahead, b, next->b + next->k, &columns, from, to - from, next->depth);
         }
     }
-    ahead->pairs = divide_up(ahead->count, 2 * divide_up(rows, TILE_ROWS) * divide_up(block->columns, TILE_COLUMNS));
+    Size tiles = divide_up(rows, TILE_ROWS) * divide_up(block->columns, TILE_COLUMNS);
+    ahead->pairs = divide_up(ahead->count, 2 * (p->tiles ? packed_steps(block->columns, block->depth) : tiles));
 }
 
 /* Return the size of equal blocks, a multiple of `unit`, for so many of them. */
 static Size block_size(Size size, Size blocks, Size unit) { return round_up(divide_up(size, blocks), unit); }
 
-/* Run a group of rows along the packed block of b. `bias` is that of the block's columns, or NULL. */
-static void multiply_group(const Product *p, const Block *block, Size row, const float *bias, Strip *strip,
-                           ProductScratch *scratch) {
-    const Matmul *given = p->given;
-    Size count = smaller(GROUP_ROWS, block->end_row - row), a_rows[GROUP_ROWS], out_rows[GROUP_ROWS];
-    const float *a = given->a.floats + block->a;
-    list_offsets(&p->a_rows, row, count, a_rows);
-    list_offsets(&p->out_rows, row, count, out_rows);
-    if (p->packs_a) pack_strips(a, a_rows, count, scratch->a_offsets, block->depth, scratch->strips);
-    float *out = given->out.floats + block->stack * given->out.strides[0];
-    if (p->partial) {
-        out = p->partial + (block->stack * p->parts + block->part) * p->rows * p->columns;
-        for (Size i = 0; i < count; i++) out_rows[i] = (row + i) * p->columns;
+/* Turn `count` complete sums into results, at an `offset` of out and a `place` of the slope. The sums are lost. */
+static void finish_row(const Matmul *given, float *sums, const float *bias, Size count, Size offset, Size place) {
+    enum { AT_ONCE = 256 };
+    const Argument *out = &given->out;
+    if (out->type == BFLOAT16 && given->activation.integer == IDENTITY && !given->add.integer) {
+        narrow_to_bfloat16(sums, bias, count, out->halves + offset);
+        return;
     }
-    bool activates = given->activation.integer != IDENTITY && block->k + block->depth == p->depth;
+    for (Size first = 0; first < count; first += AT_ONCE) {
+        float buffer[AT_ONCE], *z = sums + first;
+        Size some = smaller(AT_ONCE, count - first);
+        if (given->add.integer) add_parts(widen(out, offset + first, some, buffer), 1, 0, some, z, true);
+        if (bias || given->activation.integer != IDENTITY)
+            activate(given->activation.integer, z, bias ? bias + first : NULL, z, given->slope.data ? buffer : NULL,
+                     some);
+        if (given->slope.data && has_slope(given->activation.integer))
+            narrow(buffer, &given->slope, place + first, some);
+        narrow(z, out, offset + first, some);
+    }
+}
+
+/* Finish some `columns` of `count` rows of a block, whose sums are `step` apart. */
+static void finish_rows(const Product *p, const Block *block, Size row, Size count, Size column, Size columns,
+                        float *sums, Size step, const float *bias) {
+    Size offsets[GROUP_ROWS], first = block->stack * p->given->out.strides[0] + block->column + column;
+    Size place = (block->stack * p->rows + row) * p->columns + block->column + column;
+    list_offsets(&p->out_rows, row, count, offsets);
+    for (Size i = 0; i < count; i++)
+        finish_row(p->given, sums + i * step, bias ? bias + column : NULL, columns, first + offsets[i],
+                   place + i * p->columns);
+}
+
+/* Return the floats of `count` rows of a. Those of bfloat16 are widened first, and get other `rows` and `offsets`. */
+static const float *floats_of_group(const Product *p, const Block *block, Size *rows, Size count, const Size **offsets,
+                                    ProductScratch *scratch) {
+    const Argument *a = &p->given->a;
+    *offsets = scratch->a_offsets;
+    if (a->type == FLOAT32) return a->floats + block->a;
+    float *wide = scratch->sums + p->sums_rows * p->sums_step;
+    bool transposed = is_transposed(p);
+    if (transposed) widen_block(a->halves + block->a, *offsets, block->depth, rows, count, wide, GROUP_ROWS);
+    if (!transposed) widen_block(a->halves + block->a, rows, count, *offsets, block->depth, wide, WIDE_STEP);
+    for (Size i = 0; i < count; i++) rows[i] = transposed ? i : i * WIDE_STEP;
+    *offsets = scratch->wide_offsets;
+    return wide;
+}
+
+/* Run a group of rows along the packed block of b, on the tile of float32. */
+static void multiply_group(const Product *p, const Block *block, Size row, ProductScratch *scratch) {
+    const Matmul *given = p->given;
+    Size count = smaller(GROUP_ROWS, block->end_row - row), a_rows[GROUP_ROWS], out_rows[GROUP_ROWS], step = 0;
+    bool is_direct = !p->partial && !p->sums_step, is_last = ends_sums(p, block);
+    Strip strip = {.depth = block->depth,
+                   .packed = p->packs_a,
+                   .panel_step = panel_size(block->depth),
+                   .add = block->k > block->first_k || (given->add.integer && is_direct),
+                   .unfused = given->unfused.integer,
+                   .ahead = &scratch->ahead};
+    list_offsets(&p->a_rows, row, count, a_rows);
+    const float *a = floats_of_group(p, block, a_rows, count, &strip.offsets, scratch);
+    if (p->packs_a) {
+        pack_strips(a, a_rows, count, strip.offsets, block->depth, scratch->strips);
+        strip.offsets = scratch->packed_offsets;
+    }
+    float *out;
+    if (is_direct) {
+        out = given->out.floats + block->stack * given->out.strides[0] + block->column;
+        list_offsets(&p->out_rows, row, count, out_rows);
+    } else {
+        out = sums_of_row(p, block, row, scratch->sums, &step);
+        for (Size i = 0; i < count; i++) out_rows[i] = (p->sums_rows == TILE_ROWS ? i % TILE_ROWS : i) * step;
+    }
+    bool activates = is_direct && is_last && given->activation.integer != IDENTITY;
     Size widest = block_size(block->columns, divide_up(block->columns * p->block_depth, CACHED_B), TILE_COLUMNS);
     for (Size column = 0; column < block->columns; column += widest) {
-        strip->columns = smaller(widest, block->columns - column);
-        strip->b = scratch->panels + column / TILE_COLUMNS * strip->panel_step;
-        strip->bias = bias ? bias + column : NULL;
+        strip.columns = smaller(widest, block->columns - column);
+        strip.b = scratch->panels + column / TILE_COLUMNS * strip.panel_step;
+        strip.bias = !has_own_sums(p) && scratch->bias && block->k == 0 ? scratch->bias + column : NULL;
         for (Size first = 0; first < count; first += TILE_ROWS) {
-            strip->rows = smaller(TILE_ROWS, count - first);
-            for (int i = 0; i < strip->rows; i++) {
-                strip->a[i] = p->packs_a ? scratch->strips + first * block->depth + i : a + a_rows[first + i];
-                strip->c[i] = out + out_rows[first + i] + block->column + column;
+            strip.rows = smaller(TILE_ROWS, count - first);
+            for (int i = 0; i < strip.rows; i++) {
+                strip.a[i] = p->packs_a ? scratch->strips + first * block->depth + i : a + a_rows[first + i];
+                strip.c[i] = out + out_rows[first + i] + column;
             }
-            multiply_strip(strip);
-            for (int i = 0; activates && i < strip->rows; i++) {
+            multiply_strip(&strip);
+            if (is_last && !is_direct)
+                finish_rows(p, block, row + first, strip.rows, column, strip.columns, strip.c[0], step, scratch->bias);
+            for (int i = 0; activates && i < strip.rows; i++) {
                 Size place = (block->stack * p->rows + row + first + i) * p->columns + block->column + column;
                 float *slope = given->slope.floats ? given->slope.floats + place : NULL;
-                activate(given->activation.integer, strip->c[i], NULL, strip->c[i], slope, strip->columns);
+                activate(given->activation.integer, strip.c[i], NULL, strip.c[i], slope, strip.columns);
             }
         }
     }
 }
 
+/* Do the same on the tiles of bfloat16. */
+static void multiply_group_on_tiles(const Product *p, const Block *block, Size row, ProductScratch *scratch) {
+    Size a_rows[STEP_LINES], count = smaller(STEP_LINES, block->end_row - row);
+    list_offsets(&p->a_rows, row, count, a_rows);
+    Lines a = {p->given->a.halves + block->a, BFLOAT16, count, block->depth, a_rows, scratch->a_offsets};
+    TileProduct product = {.left = p->tiles->pack(&a, false, (PackedStep *)scratch->strips),
+                           .rows = count,
+                           .depth = block->depth,
+                           .add = block->k > block->first_k,
+                           .ahead = &scratch->ahead};
+    float *sums = sums_of_row(p, block, row, scratch->sums, &product.c_step);
+    for (Size column = 0; column < block->columns; column += TILES_COLUMNS) {
+        PackedStep *b = (PackedStep *)scratch->panels + packed_steps(column, block->depth);
+        product.right = (Packed){b, steps_in(block->depth)};
+        product.columns = smaller(TILES_COLUMNS, block->columns - column);
+        product.c = p->depth > p->block_depth ? sums + column : sums;
+        p->tiles->multiply(&product);
+        if (ends_sums(p, block))
+            finish_rows(p, block, row, count, column, product.columns, product.c, product.c_step, scratch->bias);
+    }
+}
+
+static void pack_block_of_b(const Product *p, const Block *block, ProductScratch *scratch) {
+    const Argument *b = &p->given->b;
+    list_offsets(&p->b_depth, block->k, block->depth, scratch->b_offsets);
+    if (p->tiles) {
+        Lines columns = {b->halves + block->b, BFLOAT16,         block->columns,
+                         block->depth,         scratch->columns, scratch->b_offsets};
+        p->tiles->pack(&columns, true, (PackedStep *)scratch->panels);
+    } else {
+        pack_panels_of(b, block->b, scratch->b_offsets, block->depth, p->b_step, block->columns, scratch->panels);
+    }
+}
+
+INLINE Size floats_of_panels(const Product *p) { return p->block_depth * p->block_columns / (p->tiles ? 2 : 1); }
+
+static size_t product_scratch_bytes(const Product *p) {
+    Size floats = floats_of_panels(p) + p->block_columns + p->sums_rows * p->sums_step;
+    if (p->tiles) return sizeof(ProductScratch) + floats * sizeof(float) + p->block_columns * sizeof(Size);
+    return sizeof(ProductScratch) + (floats + (p->given->a.type == BFLOAT16) * GROUP_ROWS * WIDE_STEP) * sizeof(float);
+}
+
+/* Fill in what all blocks of a task share. */
+static void prepare_scratch(const Product *p, const Block *block, ProductScratch *scratch) {
+    const Argument *bias = &p->given->bias;
+    scratch->bias = bias->data ? scratch->panels + floats_of_panels(p) : NULL;
+    scratch->sums = scratch->panels + floats_of_panels(p) + p->block_columns;
+    scratch->columns = (Size *)(scratch->sums + p->sums_rows * p->sums_step);
+    FOR_VECTORS(j, n, bias->data ? block->columns : 0, {
+        Size at = block->stack * p->columns + block->column + j;
+        store(scratch->bias + j, load_as(bias->type == BFLOAT16, bias->data, at, n), LANES);
+    });
+    if (p->tiles) {
+        for (Size j = 0; j < block->columns; j++) scratch->columns[j] = j * p->b_step;
+        return;
+    }
+    for (Size k = 0; p->packs_a && k < p->block_depth; k++) scratch->packed_offsets[k] = k * TILE_ROWS;
+    Size step = is_transposed(p) ? GROUP_ROWS : 1;
+    for (Size k = 0; p->given->a.type == BFLOAT16 && k < p->block_depth; k++) scratch->wide_offsets[k] = k * step;
+}
+
 static void product_work(const void *job, Size task, Size stop, void *memory) {
     const Product *p = job;
-    const Matmul *given = p->given;
     ProductScratch *scratch = memory;
     Block block = first_block(p, task);
-    Strip strip = {.ahead = &scratch->ahead};
-    strip.unfused = given->unfused.integer;
-    strip.packed = p->packs_a;
-    strip.offsets = p->packs_a ? scratch->packed_offsets : scratch->a_offsets;
-    for (Size k = 0; p->packs_a && k < p->block_depth; k++) scratch->packed_offsets[k] = k * TILE_ROWS;
-    float *bias = given->bias.floats ? scratch->panels + p->block_depth * p->block_columns : NULL;
-    if (bias) {
-        const float *from = given->bias.floats + block.stack * p->columns + block.column;
-        FOR_VECTORS(j, n, block.columns, { store(bias + j, load(from + j, n), LANES); });
-    }
+    prepare_scratch(p, &block, scratch);
+    if (p->tiles) p->tiles->begin();
     for (bool last = false; !last;) {
         Block next = next_block(p, block);
-        strip.depth = block.depth;
-        strip.panel_step = panel_size(block.depth);
-        strip.add = block.k > block.first_k || (given->add.integer && !p->partial);
         list_offsets(&p->a_depth, block.k, block.depth, scratch->a_offsets);
-        list_offsets(&p->b_depth, block.k, block.depth, scratch->b_offsets);
-        const Size *offsets = scratch->b_offsets;
-        if (given->b.type == BFLOAT16) {
-            pack_bfloat16(given->b.halves + block.b, offsets, block.depth, p->b_step, block.columns, scratch->panels);
-        } else {
-            pack_panels(given->b.floats + block.b, offsets, block.depth, p->b_step, block.columns, scratch->panels);
-        }
-        for (Size row = block.first_row; row < block.end_row; row += GROUP_ROWS) {
-            plan_ahead(p, &block, &next, row, &scratch->ahead);
-            multiply_group(p, &block, row, block.k == 0 ? bias : NULL, &strip, scratch);
+        pack_block_of_b(p, &block, scratch);
+        for (Size row = block.first_row; row < block.end_row; row += p->group_rows) {
+            plan_ahead(p, &block, &next, row, scratch);
+            p->tiles ? multiply_group_on_tiles(p, &block, row, scratch) : multiply_group(p, &block, row, scratch);
         }
         last = block.k + block.depth == block.end_k;
         block = next;
     }
+    if (p->tiles) p->tiles->end();
 }
 
 /* Add the parts of the depth, in their order. */
 static void add_parts_work(const void *job, Size start, Size stop, void *scratch) {
     const Product *p = job;
-    const Argument *out = &p->given->out;
+    const Matmul *given = p->given;
+    Size part = p->part_rows * p->part_columns;
     for (Size number = start; number < stop; number++) {
         Size stack = number / p->rows, row = number % p->rows;
-        float *to = out->floats + stack * out->strides[0] + offset_of(&p->out_rows, row);
-        const float *from = p->partial + (stack * p->parts * p->rows + row) * p->columns;
-        add_parts(from, p->parts, p->rows * p->columns, p->columns, to, p->given->add.integer);
+        float *sums = p->partial + stack * p->parts * part + row * p->part_columns;
+        Size offset = stack * given->out.strides[0] + offset_of(&p->out_rows, row);
+        if (!has_own_sums(p)) {
+            add_parts(sums, p->parts, part, p->columns, given->out.floats + offset, given->add.integer);
+            continue;
+        }
+        const float *bias = given->bias.data ? widen(&given->bias, stack * p->columns, p->columns, scratch) : NULL;
+        add_parts(sums + part, p->parts - 1, part, p->columns, sums, true);
+        finish_row(given, sums, bias, p->columns, offset, 0);
     }
 }
 
-static void cut_into_blocks(Product *p, Size stacks) {
-    bool few = p->rows < FEW_ROWS, transposed = p->a_depth.strides[p->a_depth.count - 1] != 1;
-    bool in_fours = p->a_depth.count == 1 || p->a_depth.shape[p->a_depth.count - 1] % 4 == 0;
-    Size deepest = few ? 160 : transposed ? 256 : MOST_DEPTH;
-    p->block_depth = block_size(p->depth, divide_up(p->depth, deepest), 4);
+/* Cut the depth into blocks, and into parts that threads share. */
+static void cut_depth(Product *p, Size stacks) {
+    Size deepest = p->tiles ? TILES_DEPTH : p->rows < FEW_ROWS ? 160 : is_transposed(p) ? 256 : MOST_DEPTH;
+    p->block_depth = block_size(p->depth, divide_up(p->depth, deepest), p->tiles ? STEP_DEPTH : 4);
     Size depth_blocks = divide_up(p->depth, p->block_depth), result = stacks * p->rows * p->columns;
     bool shares_depth = result <= SMALL_RESULT && p->given->activation.integer == IDENTITY && depth_blocks >= 4;
     Size parts = shares_depth ? smaller(depth_blocks / 2, smaller(MOST_PARTS, 4 * SMALL_RESULT / result)) : 1;
     p->part_depth = divide_up(depth_blocks, parts) * p->block_depth;
     p->parts = divide_up(p->depth, p->part_depth);
+    p->part_rows = p->tiles ? round_up(p->rows, SQUARE) : p->rows;
+    p->part_columns = p->tiles ? round_up(p->columns, SQUARE) : p->columns;
+}
 
-    Size packed = few ? (Size)SMALL_B : p->rows < 2 * FEW_ROWS ? BRIEF_B : PACKED_B;
-    Size widest = larger(packed / p->block_depth / TILE_COLUMNS, 1) * TILE_COLUMNS;
-    Size across = divide_up(p->columns, widest), down = divide_up(p->rows, MOST_ROWS), threads = thread_count();
-    Size wanted = threads == 1 ? 1 : smaller(4 * threads, (double)result * p->depth / LEAST_TASK);
+/* Cut the result into blocks. */
+static void cut_result(Product *p, Size stacks) {
+    Size row_unit = p->tiles ? STEP_LINES : TILE_ROWS, column_unit = p->tiles ? STEP_LINES : TILE_COLUMNS;
+    Size packed = p->rows < FEW_ROWS ? (Size)SMALL_B : p->rows < 2 * FEW_ROWS ? BRIEF_B : PACKED_B;
+    if (p->tiles) packed = p->tiles->cached;
+    bool in_scratch = p->parts == 1 && has_own_sums(p), keeps_sums = in_scratch && p->depth > p->block_depth;
+    Size widest = larger(packed / p->block_depth / column_unit, 1) * column_unit;
+    Size across = divide_up(p->columns, widest), down = divide_up(p->rows, keeps_sums ? SUMMED_ROWS : MOST_ROWS);
+    Size threads = thread_count(), most_tasks = (double)stacks * p->rows * p->columns * p->depth / LEAST_TASK;
+    Size wanted = threads == 1 ? 1 : p->tiles ? smaller(2 * threads, most_tasks / 4) : smaller(4 * threads, most_tasks);
     while (stacks * p->parts * across * down < wanted) {
-        if (p->columns / across > larger(p->rows / down, 2 * TILE_COLUMNS)) {
+        if (p->columns / across > larger(p->rows / down, 2 * column_unit)) {
             across *= 2;
         } else {
             down *= 2;
         }
     }
-    p->block_columns = block_size(p->columns, across, TILE_COLUMNS);
-    p->block_rows = block_size(p->rows, down, TILE_ROWS);
+    p->block_columns = block_size(p->columns, across, column_unit);
+    p->block_rows = block_size(p->rows, down, row_unit);
     p->column_blocks = divide_up(p->columns, p->block_columns);
     p->row_blocks = divide_up(p->rows, p->block_rows);
     p->tasks = stacks * p->parts * p->row_blocks * p->column_blocks;
+    p->group_rows = p->tiles ? STEP_LINES : GROUP_ROWS;
+    if (in_scratch) {
+        Size columns = p->tiles && !keeps_sums ? smaller(TILES_COLUMNS, p->block_columns) : p->block_columns;
+        p->sums_rows = keeps_sums ? p->block_rows : row_unit;
+        p->sums_step = columns + CACHE_LINE / sizeof(float);
+    }
+    bool in_fours = p->a_depth.count == 1 || p->a_depth.shape[p->a_depth.count - 1] % 4 == 0;
     /* Else packing costs more than it saves. */
-    p->packs_a = p->block_columns >= 4 * TILE_COLUMNS && (transposed || (PACKS_ROWS && in_fours));
+    p->packs_a = p->block_columns >= 4 * TILE_COLUMNS && (is_transposed(p) || (PACKS_ROWS && in_fours));
 }
 
 /* Fill in the axes and sizes of a product. Return NULL, or what does not fit. */
@@ -422,19 +512,27 @@ static const char *matmul(const void *arguments) {
     if (fault || p.given->out.size == 0) return fault;
     const Argument *out = &p.given->out;
     Size stacks = out->shape[0];
-    cut_into_blocks(&p, stacks);
-    if (p.parts > 1 && !(p.partial = malloc(p.parts * out->size * sizeof(float)))) return OUT_OF_MEMORY;
-    size_t scratch = sizeof(ProductScratch) + (p.block_depth + 1) * p.block_columns * sizeof(float);
-    fault = run_tasks(product_work, &p, p.tasks, 1, scratch);
-    if (p.partial && !fault) fault = run_tasks(add_parts_work, &p, stacks * p.rows, grain_of(p.parts * p.columns), 0);
-    free(p.partial);
+    if (p.given->slope.data && p.given->slope.type != out->type) return "expected a slope of the type of out";
+    if (p.given->a.type == BFLOAT16 && p.given->b.type == BFLOAT16) p.tiles = (const Tiles *)p.given->tiles.integer;
+    cut_depth(&p, stacks);
+    cut_result(&p, stacks);
+    if (p.parts == 1) return run_tasks(product_work, &p, p.tasks, 1, product_scratch_bytes(&p));
+    char *memory = malloc(stacks * p.parts * p.part_rows * p.part_columns * sizeof(float) + CACHE_LINE);
+    if (!memory) return OUT_OF_MEMORY;
+    p.partial = aligned(memory);
+    fault = run_tasks(product_work, &p, p.tasks, 1, product_scratch_bytes(&p));
+    Size grain = grain_of(p.parts * p.columns);
+    if (!fault) fault = run_tasks(add_parts_work, &p, stacks * p.rows, grain, p.columns * sizeof(float));
+    free(memory);
     return fault;
 }
 
-#define PRODUCT_PARAMETERS                                                                                             \
-    {"a", FLOAT32 | STRIDED}, {"b", FLOAT32 | BFLOAT16 | STRIDED}, {"out", FLOAT32 | STRIDED | WRITTEN},               \
-        {"bias", FLOAT32 | OPTIONAL}, {"slope", FLOAT32 | WRITTEN | OPTIONAL}, {"activation", INTEGER}, {              \
+#define PRODUCT_PARAMETERS(types)                                                                                      \
+    {"a", types | STRIDED}, {"b", FACTORS | STRIDED}, {"out", types | STRIDED | WRITTEN}, {"bias", types | OPTIONAL},  \
+        {"slope", types | WRITTEN | OPTIONAL}, {"activation", INTEGER}, {                                              \
         "add", INTEGER                                                                                                 \
     }
 
-static const Kernel MATMUL = {"matmul", matmul, {PRODUCT_PARAMETERS, {"unfused", INTEGER}}};
+/* `tiles` is the address of some Tiles, or 0. */
+static const Kernel MATMUL = {
+    "matmul", matmul, {PRODUCT_PARAMETERS(FACTORS), {"unfused", INTEGER}, {"tiles", INTEGER}}};

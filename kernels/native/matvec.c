@@ -6,20 +6,24 @@ typedef struct {
 } Matvec;
 
 /* out = matrix @ vector */
-static void row_dots_work(const void *job, Size start, Size stop, void *scratch) {
-    const Matvec *p = job;
+INLINE void dot_rows(bool half, const Matvec *p, Size start, Size stop) {
     Size width = p->vector.size;
     const float *vector = p->vector.floats;
     for (Size row = start; row < stop; row++) {
-        const float *x = p->matrix.floats + row * width;
+        const void *x = number_at(&p->matrix, row * width);
         Vector sum = {0}, other = {0};
         FOR_VECTORS(j, n, width, { /* two sums in turn: each waits for its last addition */
-                                   Vector next = multiply_add(load(x + j, n), load(vector + j, n), other);
+                                   Vector next = multiply_add(load_as(half, x, j, n), load(vector + j, n), other);
                                    other = sum;
                                    sum = next;
         });
         p->out.doubles[row] = sum_of_lanes(sum + other);
     }
+}
+
+static void row_dots_work(const void *job, Size start, Size stop, void *scratch) {
+    const Matvec *p = job;
+    p->matrix.type == BFLOAT16 ? dot_rows(true, p, start, stop) : dot_rows(false, p, start, stop);
 }
 
 static const char *row_dots(const void *arguments) {
@@ -28,17 +32,19 @@ static const char *row_dots(const void *arguments) {
 }
 
 static const Kernel ROW_DOTS = {
-    "row_dots", row_dots, {{"matrix", FLOAT32, "rw"}, {"vector", FLOAT32, "w"}, {"out", FLOAT64 | WRITTEN, "r"}}};
+    "row_dots", row_dots, {{"matrix", FACTORS, "rw"}, {"vector", FLOAT32, "w"}, {"out", FLOAT64 | WRITTEN, "r"}}};
 
 /* out = vector @ matrix */
 static void column_dots_work(const void *job, Size start, Size stop, void *scratch) {
     const Matvec *p = ((const PartialSums *)job)->given;
     Size width = p->out.size;
     float *sums = part_of(job, start);
+    bool half = p->matrix.type == BFLOAT16;
     for (Size row = start; row < stop; row++) {
-        const float *x = p->matrix.floats + row * width;
+        const void *x = number_at(&p->matrix, row * width);
         Vector factor = splat(p->vector.floats[row]);
-        FOR_VECTORS(j, n, width, { store(sums + j, multiply_add(load(x + j, n), factor, load(sums + j, n)), n); });
+        FOR_VECTORS(j, n, width,
+                    { store(sums + j, multiply_add(load_as(half, x, j, n), factor, load(sums + j, n)), n); });
     }
 }
 
@@ -48,4 +54,4 @@ static const char *column_dots(const void *arguments) {
 }
 
 static const Kernel COLUMN_DOTS = {
-    "column_dots", column_dots, {{"matrix", FLOAT32, "rw"}, {"vector", FLOAT32, "r"}, {"out", FLOAT64 | WRITTEN, "w"}}};
+    "column_dots", column_dots, {{"matrix", FACTORS, "rw"}, {"vector", FLOAT32, "r"}, {"out", FLOAT64 | WRITTEN, "w"}}};

@@ -2,6 +2,7 @@
 #define Py_LIMITED_API 0x030B0000
 #include <Python.h>
 
+#include "bfloat16.h"
 #include "executor.h"
 
 typedef struct {
@@ -168,6 +169,23 @@ static PyObject *paths(PyObject *module, PyObject *nothing) {
     return found;
 }
 
+static PyObject *tiles(PyObject *module, PyObject *nothing) {
+    (void)module, (void)nothing;
+    PyObject *found = PyDict_New();
+    for (const Tiles *const *one = available_tiles(); found && *one; one++)
+        if (!put(found, (*one)->name, PyBool_FromLong(tiles_gain(*one)))) Py_CLEAR(found);
+    return found;
+}
+
+static PyObject *open_tiles(PyObject *module, PyObject *arguments) {
+    (void)module;
+    const char *name;
+    if (!PyArg_ParseTuple(arguments, "s", &name)) return NULL;
+    const Tiles *const *one = available_tiles();
+    while (*one && strcmp((*one)->name, name)) one++;
+    return PyLong_FromSize_t(*one && request_tiles(*one) ? (uintptr_t)*one : 0);
+}
+
 static PyObject *written(PyObject *module, PyObject *capsule) {
     (void)module;
     const Kernel *kernel = PyCapsule_GetPointer(capsule, NULL);
@@ -194,6 +212,8 @@ static PyObject *set_threads(PyObject *module, PyObject *arguments) {
 PyMODINIT_FUNC PyInit__native(void) {
     static PyMethodDef functions[] = {
         {"paths", paths, METH_NOARGS, "Return the kernels of each path that this processor runs, fastest path first."},
+        {"tiles", tiles, METH_NOARGS, "Return the tiles for bfloat16 here, best first, and whether each gains time."},
+        {"open_tiles", open_tiles, METH_VARARGS, "Return the address of the tiles of a name; 0 if Linux refuses."},
         {"written", written, METH_O, "Return a bit for each argument that a kernel writes, given its __self__."},
         {"threads", threads, METH_NOARGS, "Return how many threads a kernel may use."},
         {"set_threads", set_threads, METH_VARARGS, "Let kernels use so many threads from now on."},

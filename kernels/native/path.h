@@ -7,10 +7,15 @@
    TARGET               the instruction sets, if the compiler's default is not enough
    FUSED_MULTIPLY_ADD   a * b + c with one rounding, if the processor has it
    LOAD_FIRST           the first n numbers at an address as a vector, if one instruction can load them
-   STORE_FIRST          the same for a store */
+   STORE_FIRST          the same for a store
+   LOAD_HALVES          LANES numbers of 16 bits at an address as words, if the compiler would not find the best way
+   STORE_HALVES         the lower halves of words, likewise
+   LOAD_FIRST_HALVES    these two for the first n numbers, if the processor can do that
+   STORE_FIRST_HALVES
+   UPPER_HALVES         the upper halves of two vectors of words as one vector
+   HAS_NAN              whether either of two vectors has one; it comes with UPPER_HALVES */
 
-#define PRAGMA_OF(text) _Pragma(#text)
-#define PRAGMA(text) PRAGMA_OF(text)
+#include "bfloat16.h"
 
 #if defined(TARGET) && defined(__clang__)
 PRAGMA(clang attribute push(__attribute__((target(TARGET))), apply_to = function))
@@ -22,6 +27,7 @@ PRAGMA(GCC target(TARGET))
 #include "tile.h"
 
 #include "cast.c"
+#include "packing.c"
 #include "pieces.c"
 
 #include "bias_activation.c"
@@ -44,6 +50,7 @@ PRAGMA(GCC target(TARGET))
 #include "optimisers.c"
 #include "panels.c"
 #include "recurrent.c"
+#include "rotary.c"
 #include "rows.c"
 #include "softplus.c"
 #include "sparse_matmul.c"
@@ -98,6 +105,7 @@ const Kernel *const KERNELS[] = {
     &RANDOM_WORDS,
     &RECURRENCE,
     &RECURRENCE_BACK,
+    &ROTARY,
     &ROW_DOTS,
     &SCALE_COLUMNS,
     &SCATTER_ADD,

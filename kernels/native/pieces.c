@@ -1,5 +1,6 @@
 /* Half types for kernels that know only float32. A task widens a few rows, runs the kernel on them, and rounds what it
-   has written. So the float32 numbers never leave the cache. The flags CUT and SUMMED_UP say which arrays take part. */
+   has written. So the float32 numbers never leave the cache. The flags CUT and SUMMED_UP say which arrays take part.
+   Other arrays of a half type, such as a bias, are widened once. */
 
 enum { WIDENED = 1 << 12 }; /* numbers of each array at a time, if its rows are not longer */
 
@@ -60,8 +61,8 @@ static void pieces_work(const void *job, Size start, Size stop, void *scratch) {
     }
 }
 
-/* Run a kernel: at once if no array is of a half type. */
-static const char *in_pieces(const Kernel *kernel, const Argument *arguments) {
+/* Run a kernel whose arrays of a half type are all CUT: at once if there are none. */
+static const char *run_pieces(const Kernel *kernel, const Argument *arguments) {
     const char *fault = NULL;
     Pieces p = {.kernel = kernel, .arguments = arguments, .fault = &fault};
     Size rows = 0, longest = 1;
@@ -85,4 +86,25 @@ static const char *in_pieces(const Kernel *kernel, const Argument *arguments) {
         for (Size j = 0; j < width; j++) p.sums->doubles[j] += p.partial[task * width + j];
     free(p.partial);
     return lack ? lack : fault;
+}
+
+static const char *in_pieces(const Kernel *kernel, const Argument *given) {
+    Size count = 0, floats = 0;
+    for (; kernel->parameters[count].name; count++)
+        if (given[count].type & HALVES && !(kernel->parameters[count].takes & CUT)) floats += given[count].size + 1;
+    if (!floats) return run_pieces(kernel, given);
+    Argument arguments[MOST_PARAMETERS];
+    float *memory = malloc(floats * sizeof(float)), *buffer = memory;
+    if (!memory) return OUT_OF_MEMORY;
+    for (int i = 0; i < count; i++) {
+        arguments[i] = given[i];
+        if (!(given[i].type & HALVES) || kernel->parameters[i].takes & CUT) continue;
+        widen(given + i, 0, given[i].size, buffer);
+        arguments[i].type = FLOAT32;
+        arguments[i].floats = buffer;
+        buffer += given[i].size;
+    }
+    const char *fault = run_pieces(kernel, arguments);
+    free(memory);
+    return fault;
 }

@@ -4,14 +4,17 @@
 
    a is stored with its zeros. For a block of the depth, a task lists the other numbers of each row. Then it copies a
    piece of b that fits the first-level cache, and each row takes what it needs of that piece. A tile has one row, since
-   two rows have their zeros in different places. A sum runs in the order of k, whatever the number of threads. */
+   two rows have their zeros in different places. A sum runs in the order of k, whatever the number of threads.
+
+   Arrays may be bfloat16. Such a result has its sums in the scratch, and is rounded once. */
 
 enum {
     SPARSE_VECTORS = LANES == 16 ? 8 : 12, /* sums in registers */
     SPARSE_COLUMNS = SPARSE_VECTORS * LANES,
-    SPARSE_DEPTH = 64, /* of a piece of b: 24 KiB, or 32 KiB with AVX-512 */
-    SPARSE_ROWS = 128, /* of a task */
-    ROWS_AHEAD = 4,    /* of the result, which are prefetched */
+    SPARSE_DEPTH = 64,  /* of a piece of b: 24 KiB, or 32 KiB with AVX-512 */
+    SPARSE_ROWS = 128,  /* of a task */
+    SPARSE_SUMS = 2048, /* columns of a task whose sums are in the scratch */
+    ROWS_AHEAD = 4,     /* of the result, which are prefetched */
 };
 
 typedef struct {
@@ -34,16 +37,22 @@ typedef struct {
     Entry entries[SPARSE_ROWS][SPARSE_DEPTH + CACHE_LINE / sizeof(Entry)]; /* so that rows differ in their cache sets */
     int counts[SPARSE_ROWS];
     Size b_offsets[SPARSE_DEPTH];
+    _Alignas(CACHE_LINE) float sums[];
 } SparseScratch;
 
+INLINE float number_as(bool half, const void *numbers, Size at) {
+    return half ? float_of((uint32_t)((const uint16_t *)numbers)[at] << 16) : ((const float *)numbers)[at];
+}
+
 /* List the numbers of each row of a block of a: those that are not zero, or `all`. */
-static void list_entries(const float *a, const Size *strides, Size rows, Size depth, bool all, SparseScratch *scratch) {
+INLINE void list_entries_of(bool half, const void *a, const Size *strides, Size rows, Size depth, bool all,
+                            SparseScratch *scratch) {
     Size row_step = strides[0], step = strides[1];
     if (step == 1) {
         for (Size i = 0; i < rows; i++) {
             Entry *entry = scratch->entries[i];
             for (Size k = 0; k < depth; k++) {
-                float number = a[i * row_step + k];
+                float number = number_as(half, a, i * row_step + k);
                 *entry = (Entry){number, k * TILE_COLUMNS};
                 entry += all | (number != 0);
             }
@@ -54,11 +63,16 @@ static void list_entries(const float *a, const Size *strides, Size rows, Size de
     memset(scratch->counts, 0, sizeof scratch->counts);
     for (Size k = 0; k < depth; k++)
         for (Size i = 0; i < rows; i++) {
-            float number = a[i * row_step + k * step];
+            float number = number_as(half, a, i * row_step + k * step);
             int count = scratch->counts[i];
             scratch->entries[i][count] = (Entry){number, k * TILE_COLUMNS};
             scratch->counts[i] = count + (all | (number != 0));
         }
+}
+
+static void list_entries(const Argument *a, Size first, Size rows, Size depth, bool all, SparseScratch *scratch) {
+    if (a->type == BFLOAT16) list_entries_of(true, a->halves + first, a->strides, rows, depth, all, scratch);
+    if (a->type == FLOAT32) list_entries_of(false, a->floats + first, a->strides, rows, depth, all, scratch);
 }
 
 /* Return whether the sum of a piece of b is finite. If it is, so are all of its numbers. */
@@ -71,9 +85,9 @@ static bool has_finite_sum(const float *panels, Size depth) {
     return isfinite(sum_of_lanes(sums[0]));
 }
 
-/* Some runs of `length` adjacent numbers, which lie `step` apart. */
+/* Some runs of `length` bytes, which are `step` bytes apart. */
 typedef struct {
-    const float *first;
+    const char *first;
     Size count, length, step;
 } Runs;
 
@@ -81,9 +95,10 @@ typedef struct {
 static Runs piece_of(const Argument *b, Size k, Size column) {
     Size depth = smaller(SPARSE_DEPTH, b->shape[0] - k), columns = smaller(SPARSE_COLUMNS, b->shape[1] - column);
     if (depth <= 0) return (Runs){0};
-    const float *first = b->floats + k * b->strides[0] + column * b->strides[1];
-    if (b->strides[1] == 1) return (Runs){first, depth, columns, b->strides[0]};
-    return (Runs){first, columns, depth, b->strides[1]};
+    const char *first = number_at(b, k * b->strides[0] + column * b->strides[1]);
+    Size bytes = bytes_of_number(b);
+    if (b->strides[1] == 1) return (Runs){first, depth, columns * bytes, b->strides[0] * bytes};
+    return (Runs){first, columns, depth * bytes, b->strides[1] * bytes};
 }
 
 /* Multiply the listed rows with the packed piece of b, and prefetch the `next` piece meanwhile. */
@@ -92,7 +107,7 @@ INLINE void multiply_rows(const SparseScratch *scratch, Size rows, Size depth, S
     Size panel_step = panel_size(depth), run = 0, runs_a_row = divide_up(next.count, rows);
     for (Size i = 0; i < rows; i++, c += c_step) {
         for (Size stop = smaller(run + runs_a_row, next.count); run < stop; run++)
-            for (Size j = 0; j < next.length; j += CACHE_LINE / sizeof(float))
+            for (Size j = 0; j < next.length; j += CACHE_LINE)
                 __builtin_prefetch(next.first + run * next.step + j, 0, 2);
         Size later = i + ROWS_AHEAD < rows ? ROWS_AHEAD * c_step : (ROWS_AHEAD - rows) * c_step + SPARSE_COLUMNS;
         for (int j = 0; j < SPARSE_COLUMNS; j += CACHE_LINE / sizeof(float)) prefetch_beyond(c, later + j);
@@ -118,6 +133,8 @@ INLINE void multiply_rows(const SparseScratch *scratch, Size rows, Size depth, S
     }
 }
 
+INLINE Size sparse_sums_step(const SparseProduct *p) { return p->block_columns + CACHE_LINE / sizeof(float); }
+
 static void sparse_product_work(const void *job, Size task, Size stop, void *memory) {
     const SparseProduct *p = job;
     const Argument *a = &p->given->a, *b = &p->given->b, *out = &p->given->out;
@@ -125,27 +142,34 @@ static void sparse_product_work(const void *job, Size task, Size stop, void *mem
     Size row = task / p->column_blocks * p->block_rows, rows = smaller(p->block_rows, a->shape[0] - row);
     Size first = task % p->column_blocks * p->block_columns, end = smaller(first + p->block_columns, b->shape[1]);
     for (Size k = 0; k < SPARSE_DEPTH; k++) scratch->b_offsets[k] = k * b->strides[0];
+    bool rounds = out->type == BFLOAT16;
+    float *sums = rounds ? scratch->sums : out->floats + row * out->strides[0] + first;
+    Size step = rounds ? sparse_sums_step(p) : out->strides[0];
+    for (Size i = 0; rounds && p->given->add.integer && i < rows; i++)
+        widen(out, (row + i) * out->strides[0] + first, end - first, sums + i * step);
     for (Size k = 0; k < a->shape[1]; k += SPARSE_DEPTH) {
         Size depth = smaller(SPARSE_DEPTH, a->shape[1] - k);
-        const float *of_a = a->floats + row * a->strides[0] + k * a->strides[1];
+        Size of_a = row * a->strides[0] + k * a->strides[1];
         bool add = k > 0 || p->given->add.integer, lists_zeros = false;
-        list_entries(of_a, a->strides, rows, depth, lists_zeros, scratch);
+        list_entries(a, of_a, rows, depth, lists_zeros, scratch);
         for (Size column = first; column < end; column += SPARSE_COLUMNS) {
             Size columns = smaller(SPARSE_COLUMNS, end - column);
-            const float *of_b = b->floats + k * b->strides[0] + column * b->strides[1];
+            Size of_b = k * b->strides[0] + column * b->strides[1];
             if (columns < SPARSE_COLUMNS) memset(scratch->panels, 0, sizeof scratch->panels);
-            pack_panels(of_b, scratch->b_offsets, depth, b->strides[1], columns, scratch->panels);
+            pack_panels_of(b, of_b, scratch->b_offsets, depth, b->strides[1], columns, scratch->panels);
             /* Zero times infinity is NaN, and a run that diverges must be noticed. */
             if (!lists_zeros && (lists_zeros = !has_finite_sum(scratch->panels, depth)))
-                list_entries(of_a, a->strides, rows, depth, lists_zeros, scratch);
+                list_entries(a, of_a, rows, depth, lists_zeros, scratch);
             bool is_last = column + columns == end;
             Runs next = piece_of(b, is_last ? k + depth : k, is_last ? first : column + columns);
-            float *c = out->floats + row * out->strides[0] + column;
+            float *c = sums + column - first;
             if (columns == SPARSE_COLUMNS && depth == SPARSE_DEPTH) {
-                multiply_rows(scratch, rows, SPARSE_DEPTH, SPARSE_COLUMNS, c, out->strides[0], add, next);
+                multiply_rows(scratch, rows, SPARSE_DEPTH, SPARSE_COLUMNS, c, step, add, next);
             } else {
-                multiply_rows(scratch, rows, depth, columns, c, out->strides[0], add, next);
+                multiply_rows(scratch, rows, depth, columns, c, step, add, next);
             }
+            for (Size i = 0; rounds && k + depth == a->shape[1] && i < rows; i++)
+                narrow(c + i * step, out, (row + i) * out->strides[0] + column, columns);
         }
     }
 }
@@ -157,15 +181,18 @@ static const char *sparse_matmul(const void *arguments) {
     if (last_axis_has_gaps(&given->out)) return "the last axis of out has gaps";
     if (given->a.shape[1] == 0) return "expected a depth of 1 or more";
     Size down = divide_up(rows, SPARSE_ROWS), across = threads == 1 ? 1 : divide_up(2 * threads, down);
+    bool rounds = given->out.type == BFLOAT16;
+    if (rounds) across = larger(across, divide_up(columns, SPARSE_SUMS));
     SparseProduct p = {given, block_size(rows, down, 1), block_size(columns, across, SPARSE_COLUMNS)};
     p.column_blocks = divide_up(columns, p.block_columns);
     Size tasks = divide_up(rows, p.block_rows) * p.column_blocks;
-    return run_tasks(sparse_product_work, &p, tasks, 1, sizeof(SparseScratch));
+    size_t sums = rounds * p.block_rows * sparse_sums_step(&p) * sizeof(float);
+    return run_tasks(sparse_product_work, &p, tasks, 1, sizeof(SparseScratch) + sums);
 }
 
 static const Kernel SPARSE_MATMUL = {"sparse_matmul",
                                      sparse_matmul,
-                                     {{"a", FLOAT32 | STRIDED, "rd"},
-                                      {"b", FLOAT32 | STRIDED, "dc"},
-                                      {"out", FLOAT32 | STRIDED | WRITTEN, "rc"},
+                                     {{"a", FACTORS | STRIDED, "rd"},
+                                      {"b", FACTORS | STRIDED, "dc"},
+                                      {"out", FACTORS | STRIDED | WRITTEN, "rc"},
                                       {"add", INTEGER}}};

@@ -45,7 +45,8 @@ static const char *swiglu(const void *arguments) {
 
 static const Kernel SWIGLU = {"swiglu",
                               swiglu,
-                              {{"x", FLOAT32, "rw"},
-                               {"dy", FLOAT32 | OPTIONAL, "rh"},
-                               {"out", FLOAT32 | WRITTEN, "ro"},
-                               {"activation", INTEGER}}};
+                              {{"x", FLOATS | CUT, "rw"},
+                               {"dy", FLOATS | CUT | OPTIONAL, "rh"},
+                               {"out", FLOATS | CUT | WRITTEN, "ro"},
+                               {"activation", INTEGER}},
+                              in_pieces};

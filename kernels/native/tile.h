@@ -10,29 +10,6 @@
 
 enum { TILE_ROWS = 6, TILE_COLUMNS = TILE_VECTORS * LANES };
 
-/* Cache lines that are needed soon. The processor does not foresee jumps from one row to the next, and would wait for
-   memory at each. So every tile prefetches `pairs` times two of these lines while it computes. */
-enum { MOST_LINES = 3072 };
-
-typedef struct {
-    _Alignas(CACHE_LINE) Size next;
-    Size count, pairs;
-    uintptr_t lines[MOST_LINES];
-} Ahead;
-
-/* List the lines of `count` numbers, as far as there is room. */
-INLINE void look_at_bytes(Ahead *ahead, const void *bytes, Size count) {
-    uintptr_t line = (uintptr_t)bytes / CACHE_LINE * CACHE_LINE, end = (uintptr_t)bytes + count;
-    Size lines = smaller((end - line + CACHE_LINE - 1) / CACHE_LINE, MOST_LINES - ahead->count);
-    uintptr_t *list = ahead->lines + ahead->count;
-    ahead->count += lines;
-    for (Size i = 0; i < lines; i++) list[i] = line + i * CACHE_LINE;
-}
-
-INLINE void look_ahead(Ahead *ahead, const float *numbers, Size count) {
-    look_at_bytes(ahead, numbers, count * sizeof *numbers);
-}
-
 /* A few rows of a product, and any number of columns. */
 typedef struct {
     int rows; /* at most TILE_ROWS */
@@ -183,102 +160,7 @@ static void multiply_strip(Strip *strip) {
     }
 }
 
-#ifdef __clang__
-#define SHUFFLE __builtin_shufflevector
-#else
-#define SHUFFLE(a, b, ...) __builtin_shuffle(a, b, (int __attribute__((vector_size(16)))){__VA_ARGS__})
-#endif
-
-INLINE void transpose_four(const float *from, Size from_step, float *to, Size to_step) {
-    Four a = *(Four *)from, b = *(Four *)(from + from_step);
-    Four c = *(Four *)(from + 2 * from_step), d = *(Four *)(from + 3 * from_step);
-    Four ab_low = SHUFFLE(a, b, 0, 4, 1, 5), ab_high = SHUFFLE(a, b, 2, 6, 3, 7);
-    Four cd_low = SHUFFLE(c, d, 0, 4, 1, 5), cd_high = SHUFFLE(c, d, 2, 6, 3, 7);
-    *(Four *)to = SHUFFLE(ab_low, cd_low, 0, 1, 4, 5);
-    *(Four *)(to + to_step) = SHUFFLE(ab_low, cd_low, 2, 3, 6, 7);
-    *(Four *)(to + 2 * to_step) = SHUFFLE(ab_high, cd_high, 0, 1, 4, 5);
-    *(Four *)(to + 3 * to_step) = SHUFFLE(ab_high, cd_high, 2, 3, 6, 7);
-}
-
-INLINE bool are_four_in_a_row(const Size *at) { return at[1] == at[0] + 1 && at[2] == at[0] + 2 && at[3] == at[0] + 3; }
-
 INLINE Size panel_size(Size depth) { return depth * TILE_COLUMNS; }
-
-#if LANES == 16
-#ifdef __clang__
-#define SHUFFLE_LANES __builtin_shufflevector
-#else
-#define SHUFFLE_LANES(a, b, ...) __builtin_shuffle(a, b, (Integers){__VA_ARGS__})
-#endif
-
-/* Interleave the numbers of a square's upper half with those of its lower half. That rotates the 8 bits of each
-   number's index by one, so four times swap its row and its column. */
-INLINE void interleave_halves(const Vector *from, Vector *to) {
-#pragma GCC unroll 8
-    for (int i = 0; i < 8; i++) {
-        Vector upper = from[i], lower = from[8 + i];
-        to[2 * i] = SHUFFLE_LANES(upper, lower, 0, 16, 1, 17, 2, 18, 3, 19, 4, 20, 5, 21, 6, 22, 7, 23);
-        to[2 * i + 1] = SHUFFLE_LANES(upper, lower, 8, 24, 9, 25, 10, 26, 11, 27, 12, 28, 13, 29, 14, 30, 15, 31);
-    }
-}
-
-/* Copy 16 contiguous columns of at least 16 numbers into a panel, square by square. The last two may overlap. */
-static void pack_sixteen_columns(const float *b, Size depth, Size step, float *panel) {
-    for (Size k = 0; k < depth; k += 16) {
-        k = smaller(k, depth - 16);
-        Vector square[16], other[16];
-        for (int j = 0; j < 16; j++) {
-            square[j] = load(b + j * step + k, LANES);
-            __builtin_prefetch((const void *)((uintptr_t)(b + j * step + k) + step * sizeof(Vector)), 0, 2);
-        }
-        interleave_halves(square, other);
-        interleave_halves(other, square);
-        interleave_halves(square, other);
-        interleave_halves(other, square);
-        for (int i = 0; i < 16; i++) store(panel + (k + i) * TILE_COLUMNS, square[i], LANES);
-    }
-}
-#endif
-
-INLINE Size column_in_panels(Size j, Size depth) { return j / TILE_COLUMNS * panel_size(depth) + j % TILE_COLUMNS; }
-
-/* Copy b[offsets[k] + j * step] into panels of depth x TILE_COLUMNS. Zeros fill the last vector of each row. */
-static void pack_panels(const float *b, const Size *offsets, Size depth, Size step, Size columns, float *panels) {
-    if (step == 1) {
-        for (Size k = 0; k < depth; k++) {
-            const float *from = b + offsets[k], *later = b + offsets[smaller(k + 4, depth - 1)];
-            float *to = panels + k * TILE_COLUMNS;
-            Size j = 0;
-            for (; j + TILE_COLUMNS <= columns; j += TILE_COLUMNS, to += panel_size(depth)) {
-                for (int i = 0; i < TILE_COLUMNS; i += CACHE_LINE / sizeof(float)) __builtin_prefetch(later + j + i);
-                for (int i = 0; i < TILE_COLUMNS; i += LANES) store(to + i, load(from + j + i, LANES), LANES);
-            }
-            FOR_VECTORS(i, n, columns - j, { store(to + i, load(from + j + i, n), LANES); });
-        }
-        return;
-    }
-    Size j = 0;
-#if LANES == 16
-    Size run = 1;
-    while (run < depth && offsets[run] == offsets[0] + run) run++;
-    for (; run == depth && depth >= 16 && j + 16 <= columns; j += 16)
-        pack_sixteen_columns(b + offsets[0] + j * step, depth, step, panels + column_in_panels(j, depth));
-#endif
-    for (; j < round_up(columns, LANES); j += 4) {
-        float *to = panels + column_in_panels(j, depth);
-        for (Size k = 0; k < depth;) {
-            const Size *at = offsets + k;
-            if (j + 4 <= columns && k + 4 <= depth && are_four_in_a_row(at)) {
-                __builtin_prefetch(b + at[0] + smaller(j + 4 + k / 4 % 4, columns - 1) * step);
-                transpose_four(b + at[0] + j * step, step, to + k * TILE_COLUMNS, TILE_COLUMNS);
-                k += 4;
-            } else {
-                for (int i = 0; i < 4; i++) to[k * TILE_COLUMNS + i] = j + i < columns ? b[at[0] + (j + i) * step] : 0;
-                k++;
-            }
-        }
-    }
-}
 
 /* A matrix in panels, as pack_panels leaves it. */
 typedef struct {

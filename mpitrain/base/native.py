@@ -2,6 +2,9 @@
 
 A path is all kernels, compiled for one instruction set. A process takes the fastest that its processor runs, unless
 MPITRAIN_KERNELS names another. The path `numpy` has no kernels: every operation then runs its definition in NumPy.
+
+On the path `avx512`, products of bfloat16 can run on *tiles* that multiply it in hardware: `amx` or `avx512_bf16`.
+MPITRAIN_KERNELS may name these, too.
 """
 
 import ctypes
@@ -29,19 +32,31 @@ _FLOATS = ("<f4f", "<f2e", "<V2E")  # str and char of float32, float16 and bfloa
 
 
 class KernelPath(NamedTuple):
-    """The kernels of one path, by name; None for NumPy, with the reason `why` and its `remedy`."""
+    """The kernels of one path, by name; None for NumPy, with the reason `why` and its `remedy`.
+
+    `tiles` are the names of those that products of bfloat16 try, in their order.
+    """
 
     name: str
     kernels: SimpleNamespace | None
     why: str = ""
     remedy: str = ""
+    tiles: tuple[str, ...] = ()
 
 
-def compiled(*arrays: Any, strided: bool = False, halves: Sequence[Any] = ()) -> Any:
+class Tiles(NamedTuple):
+    """Tiles for bfloat16, and the `address` by which kernels take them. Without any, the name is "" and that is 0."""
+
+    name: str
+    address: int
+
+
+def compiled(*arrays: Any, strided: bool = False, halves: Sequence[Any] = (), bfloat16: Sequence[Any] = ()) -> Any:
     """Return the kernels if they serve all of these arrays, else None. This is the only place that decides it.
 
     They serve NumPy's arrays of float32 that are contiguous, or any views of them if the kernel is `strided`.
-    `halves` are contiguous arrays that the kernel also takes in float16 and bfloat16. None stands for an omitted array.
+    `bfloat16` are arrays like these, but of that type. `halves` are contiguous arrays that the kernel takes in float32,
+    float16 and bfloat16. None stands for an omitted array.
     """
     for array in halves:
         if array is not None and not (
@@ -49,6 +64,14 @@ def compiled(*arrays: Any, strided: bool = False, halves: Sequence[Any] = ()) ->
             and (array.dtype is _FLOAT32 or array.dtype.str + array.dtype.char in _FLOATS)
             and array.flags.aligned
             and array.flags.c_contiguous
+        ):
+            return None
+    for array in bfloat16:
+        if array is not None and not (
+            isinstance(array, np.ndarray)
+            and array.dtype.char == "E"
+            and array.flags.aligned
+            and (strided or array.flags.c_contiguous)
         ):
             return None
     for array in arrays:
@@ -59,6 +82,32 @@ def compiled(*arrays: Any, strided: bool = False, halves: Sequence[Any] = ()) ->
             if not (flags.aligned and (strided or flags.c_contiguous)):
                 return None
     return (CAPTURE.get() or kernel_path()).kernels
+
+
+def compiled_alike(*arrays: Any, strided: bool = False) -> Any:
+    """Return the kernels if they serve these arrays, which are all of float32 or all of bfloat16; else None."""
+    if arrays[0].dtype.char == "E":
+        return compiled(strided=strided, bfloat16=arrays)
+    return compiled(*arrays, strided=strided)
+
+
+def bfloat16_tiles() -> Tiles:
+    """Return the tiles on which this process multiplies bfloat16.
+
+    The first call may ask Linux for the registers of AMX, after which it refuses small signal stacks. So a process
+    that multiplies no bfloat16 never asks.
+    """
+    return open_tiles(kernel_path().tiles)
+
+
+@cache
+def open_tiles(names: tuple[str, ...]) -> Tiles:
+    """Return the first of these tiles that Linux lets the process use."""
+    module = extension()
+    for name in names:
+        if module is not None and (address := module.open_tiles(name)):
+            return Tiles(name, address)
+    return Tiles("", 0)
 
 
 @cache
@@ -76,17 +125,21 @@ def kernel_path() -> KernelPath:
     module, fault, remedy = _load()
     wanted = os.environ.get(VARIABLE, "").strip().lower()
     paths = {} if module is None else module.paths()
+    tiles = module.tiles() if module is not None and "avx512" in paths else {}
     if wanted == "numpy":
         return KernelPath("numpy", None, f"{VARIABLE}=numpy", f"unset {VARIABLE}")
     if wanted in ("", "auto"):
         if not paths:
             return KernelPath("numpy", None, fault, remedy)
-        wanted = next(iter(paths))
+        name = next(iter(paths))
+        faster = tuple(one for one, gains in tiles.items() if gains)
+        return KernelPath(name, SimpleNamespace(**paths[name]), tiles=faster)
+    if wanted in tiles:
+        return KernelPath("avx512", SimpleNamespace(**paths["avx512"]), tiles=(wanted,))
     if wanted not in paths:
         here = "on this processor" if paths else f"as {fault}; {remedy}"
-        raise UsageError(
-            f"{VARIABLE}={os.environ[VARIABLE]!r}: expected one of auto, {', '.join([*paths, 'numpy'])}, {here}"
-        )
+        known = ", ".join([*tiles, *paths, "numpy"])
+        raise UsageError(f"{VARIABLE}={os.environ[VARIABLE]!r}: expected one of auto, {known}, {here}")
     return KernelPath(wanted, SimpleNamespace(**paths[wanted]))
 
 

@@ -29,13 +29,14 @@ import numpy as np
 
 from mpitrain.base.array import Array, namespace
 from mpitrain.base.memory import empty
-from mpitrain.base.native import compiled
+from mpitrain.base.native import compiled, compiled_alike
 from mpitrain.base.process.capturing import one_call
 from mpitrain.errors import UsageError
-from mpitrain.ops.cast import wide_type
+from mpitrain.ops.cast import for_kernel, wide_type
 from mpitrain.ops.dropout import LEVELS, WeightDropout
 from mpitrain.ops.exponential import exponentiate
 from mpitrain.ops.launch import NULL, launch, type_name
+from mpitrain.ops.product_precision import tiles_for
 
 
 class Bounds(NamedTuple):
@@ -271,14 +272,16 @@ def attention(
     (batch, queries, heads, _), wide = q.shape, wide_type(q.dtype)
     if not k.shape[1]:
         return xp.zeros(q.shape, q.dtype), xp.full((batch, heads, queries), np.inf, wide)
-    if wide != q.dtype:
+    kernels = _compiled_for(q, k, v)
+    if wide != q.dtype and not kernels:
         q_wide, k_wide, v_wide = (x.astype(wide) for x in (q, k, v))
         y, logsumexp = attention(q_wide, k_wide, v_wide, scale, causal, mask, variant)
         return y.astype(q.dtype), logsumexp
-    y, logsumexp = empty(q.shape, q.dtype), empty((batch, heads, queries), q.dtype)
+    y, logsumexp = empty(q.shape, q.dtype), empty((batch, heads, queries), wide)
     band = band_of(queries, k.shape[1], causal, variant)
-    if kernels := _compiled_for(q, k, v):
-        kernels.attention(q, k, v, y, logsumexp, _contiguous(mask), scale, *_for_kernels(band, variant))
+    if kernels:
+        settings = (_contiguous(mask), scale, *_for_kernels(band, variant), tiles_for(q))
+        kernels.attention(*map(for_kernel, (q, k, v, y)), logsumexp, *settings)
         return y, logsumexp
     q_heads, k_heads, v_heads, y_heads = (x.swapaxes(1, 2) for x in (q, k, v, y))
     hidden, ones = _hidden(mask, wide), np.ones(k.shape[1], wide)
@@ -323,7 +326,8 @@ def attention_backward(
         backward(xp, q, k, v, y, logsumexp, dy, slopes, scale, causal, mask, variant)
         return
     wide = wide_type(q.dtype)
-    if wide != q.dtype:
+    kernels = _compiled_for(q, k, v, y, dy, *slopes)
+    if wide != q.dtype and not kernels:
         dq, dk, dv = (empty(x.shape, wide) for x in slopes)
         q, k, v, y, dy = (x.astype(wide) for x in (q, k, v, y, dy))
         attention_backward(q, k, v, y, logsumexp, dy, (dq, dk, dv), scale, causal, mask, variant)
@@ -331,10 +335,10 @@ def attention_backward(
             slope[...] = whole
         return
     band = band_of(q.shape[1], k.shape[1], causal, variant)
-    if kernels := _compiled_for(q, k, v, y, dy, *slopes):
-        kernels.attention_backward(
-            q, k, v, y, _contiguous(logsumexp), _contiguous(mask), scale, *_for_kernels(band, variant), dy, *slopes
-        )
+    if kernels:
+        settings = (_contiguous(mask), scale, *_for_kernels(band, variant), tiles_for(q))
+        gradients = map(for_kernel, (dy, *slopes))
+        kernels.attention_backward(*map(for_kernel, (q, k, v, y)), _contiguous(logsumexp), *settings, *gradients)
         return
     queries = q.shape[1]
     q, k, v, y, dy, dq, dk, dv = (x.swapaxes(1, 2) for x in (q, k, v, y, dy, *slopes))
@@ -392,7 +396,7 @@ def attend_last(q: Array, k: Array, v: Array, scale: float, cap: float | None) -
 def _compiled_for(*arrays: Array) -> Any:
     """Return the kernels, unless an array is empty or has gaps in the numbers of a head."""
     fit = all(array.size and array.strides[-1] == array.itemsize for array in arrays)
-    return compiled(*arrays, strided=True) if fit else None
+    return compiled_alike(*arrays, strided=True) if fit else None
 
 
 def _for_kernels(band: Band, variant: Variant) -> tuple[Any, ...]:

@@ -57,7 +57,7 @@ def bias_activation(x: Array, bias: Array | None, activation: str, out: Array, s
         _forward_on_gpu(x, bias, activation, out, slope)
         return
     if x.size and (kernels := compiled(halves=(x, bias, out, slope))):
-        width, bias = (1, None) if bias is None else (len(bias), widened(bias))
+        width, bias = (1, None) if bias is None else (len(bias), for_kernel(bias))
         arrays = x, out, slope if keeps_slope(activation) else None
         x, out, slope = (None if array is None else for_kernel(array.reshape(-1, width)) for array in arrays)
         kernels.bias_activation(x, bias, out, slope, activation_number(activation))

@@ -13,6 +13,9 @@ a phase, and each phase is a convolution of its own, without a stride. So no zer
 Kernels of 3 x 3 without a stride take fewer products by kernels/native/winograd.c. Those with up to four outputs
 have kernels/native/thin_convolution.c. Groups of few outputs would leave the vectors of a product half empty. There
 each lane takes a group (kernels/native/depthwise.c); for that the channels are sorted by their place in the group.
+
+Arrays may be bfloat16, except for those two kinds: see `takes_bfloat16`. With the tiles of AMX, plain products are
+faster than Winograd's in float32.
 """
 
 import math
@@ -24,8 +27,10 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.base.memory import empty
+from mpitrain.base.native import bfloat16_tiles
+from mpitrain.ops.cast import cast, for_kernel, widened
 from mpitrain.ops.convolution import MODES, ZEROS, Pair, Window
-from mpitrain.ops.product_precision import stacked_product
+from mpitrain.ops.product_precision import stacked_product, tiles_for
 
 # Elements of the images that get their border at a time. It must not grow with the threads: the size of a part decides
 # how its sums are cut.
@@ -33,12 +38,19 @@ BORDERED = 1 << 18
 LARGEST_WHOLE = 1 << 20  # elements of an image; a larger one gets its border in bands of rows
 
 
+def takes_bfloat16(weight: np.ndarray, groups: int) -> bool:
+    """Return whether the kernels for a weight of this shape read and write bfloat16, in all three maps."""
+    by_group = _by_group(weight, groups)
+    both_ways = (by_group, by_group.swapaxes(3, 4))
+    return not any(_has_groups_in_lanes(one) or (groups == 1 and _is_thin(one[0])) for one in both_ways)
+
+
 def correlate(kernels: Any, x: np.ndarray, weight: np.ndarray, window: Window, bias: np.ndarray | None) -> np.ndarray:
     """Return the convolution of contiguous images. The number of groups follows from the shapes."""
     sides = window.sides(x.shape[1:3])
     y = empty((len(x), *sides, weight.shape[-1]), x.dtype)
     if _suits_winograd(window, weight, x.shape):
-        kernels.winograd(x, weight, bias, y, *window.padding, *_numbers(window.mode))
+        kernels.winograd(*map(for_kernel, (x, weight, bias, y)), *window.padding, *_numbers(window.mode))
         return y
     weight = _by_group(weight, groups := x.shape[-1] // weight.shape[2])
     if _has_groups_in_lanes(weight):
@@ -57,7 +69,8 @@ def input_gradient(
     dx = empty(shape, dy.dtype)
     if _suits_winograd(window, weight, shape):
         top, left = (2 - side for side in window.padding)
-        kernels.winograd(dy, weight[::-1, ::-1].swapaxes(2, 3), None, dx, top, left, *_numbers(ZEROS))
+        flipped = for_kernel(weight[::-1, ::-1].swapaxes(2, 3))
+        kernels.winograd(for_kernel(dy), flipped, None, for_kernel(dx), top, left, *_numbers(ZEROS))
         return dx
     downs, acrosses = (_phases(shape[1 + axis], *(option[axis] for option in window[:4])) for axis in (0, 1))
     if (len(downs), len(acrosses)) != tuple(map(min, window.stride, shape[1:3])):
@@ -89,7 +102,8 @@ def add_weight_gradient(
 ) -> None:
     """Overwrite the gradient of the weight, or add to it. All arrays are contiguous."""
     if _suits_winograd(window, gradient, x.shape):
-        kernels.winograd_weight_gradient(x, dy, gradient, *window.padding, *_numbers(window.mode), accumulate)
+        arrays = map(for_kernel, (x, dy, gradient))
+        kernels.winograd_weight_gradient(*arrays, *window.padding, *_numbers(window.mode), accumulate)
         return
     groups = x.shape[-1] // gradient.shape[2]
     if _has_groups_in_lanes(by_group := _by_group(gradient, groups)):
@@ -100,7 +114,10 @@ def add_weight_gradient(
             kernels.depthwise_weight_gradient(x, sums[output], dy[..., output, :], *geometry)
         by_group[...] = by_group + sums.swapaxes(0, 4) if accumulate else sums.swapaxes(0, 4)
         return
+    total = gradient
     for number, (part, windows) in enumerate(_padded_windows(kernels, x, window)):
+        if number == 0 and gradient.itemsize == 2 and dy[part].size < dy.size:  # the parts are added in float32
+            total = widened(gradient) if accumulate else empty(gradient.shape, np.float32)
         adds = accumulate or number > 0
         if groups == 1 and _is_thin(gradient):
             sums = np.empty(gradient.swapaxes(2, 3).shape)
@@ -108,8 +125,10 @@ def add_weight_gradient(
             gradient[...] = gradient + sums.swapaxes(2, 3) if adds else sums.swapaxes(2, 3)
         else:
             transposed = _by_group(windows, groups).transpose(0, 4, 5, 6, 1, 2, 3)
-            dy_part, out = _by_group(dy[part], groups), _by_group(gradient, groups)
+            dy_part, out = _by_group(dy[part], groups), _by_group(total, groups)
             stacked_product(kernels, transposed, dy_part, out, accumulate=adds)
+    if total is not gradient:
+        cast(total, gradient)
 
 
 def _convolve_by_lanes(
@@ -180,6 +199,8 @@ def _numbers(modes: tuple[str, ...]) -> Iterator[int]:
 
 def _suits_winograd(window: Window, weight: np.ndarray, shape: tuple[int, ...]) -> bool:
     """Return whether images of this shape have enough channels and pixels to pay for the transforms."""
+    if weight.itemsize == 2 and bfloat16_tiles().name == "amx":
+        return False
     batch, height, width, channels = shape
     plain = (window.kernel, window.stride, window.dilation) == ((3, 3), (1, 1), (1, 1)) and weight.shape[2] == channels
     least_pixels = max(256, 2 * max(weight.shape[2:]))
@@ -248,7 +269,10 @@ def _padded_windows(kernels: Any, x: np.ndarray, window: Window) -> Iterator[tup
 def _bordered(
     kernels: Any, x: np.ndarray, before: tuple[int, ...], after: tuple[int, ...], modes: tuple[str, ...], rows: Rows
 ) -> Iterator[tuple[tuple[slice, slice], np.ndarray]]:
-    """Yield the images and rows of each part of a result, and the padded pixels that it reads, always in one buffer."""
+    """Yield the images and rows of each part of a result, and the padded pixels that it reads, always in one buffer.
+
+    Without tiles, bfloat16 becomes float32 here, where each pixel comes up only once.
+    """
     if not any(before + after):
         yield (slice(0, len(x)), slice(0, rows.height)), x
         return
@@ -257,10 +281,12 @@ def _bordered(
     if height * math.prod(row) > LARGEST_WHOLE:
         band = min(band, max(BORDERED // math.prod(row), 4 * rows.reach) // rows.stride + 1)
         height = (band - 1) * rows.stride + rows.reach
-    padded = empty((math.ceil(len(x) / parts), height, *row), x.dtype)
+    padded = empty((math.ceil(len(x) / parts), height, *row), x.dtype if tiles_for(x) else np.float32)
     for start, first in product(range(0, len(x), len(padded)), range(0, rows.height, band)):
         images, part = slice(start, start + len(padded)), padded[: len(x) - start]
-        kernels.pad(x[images], part, before[0] - first * rows.stride, before[1], *_numbers(modes))
+        kernels.pad(
+            for_kernel(x[images]), for_kernel(part), before[0] - first * rows.stride, before[1], *_numbers(modes)
+        )
         yield (images, slice(first, min(first + band, rows.height))), part
 
 

@@ -6,11 +6,13 @@ is matrix products, one for each group; groups of few channels go without. Both 
 compiled kernels need no such matrix: see `compiled_convolution.py`.
 """
 
+from typing import Any
+
 import numpy as np
 
 from mpitrain.base.array import Array, namespace
 from mpitrain.base.memory import empty
-from mpitrain.base.native import compiled
+from mpitrain.base.native import compiled, compiled_alike
 from mpitrain.ops import compiled_convolution
 from mpitrain.ops.bias_activation import bias_activation
 from mpitrain.ops.cast import cast, copy_rounded, is_half, widened
@@ -37,7 +39,9 @@ WIDENED = 1 << 20  # elements of images of a half type that are float32 at a tim
 
 def correlate(x: Array, weight: Array, window: Window, groups: int = 1, bias: Array | None = None) -> Array:
     """(batch, height, width, inputs) to (batch, windows down, windows across, outputs)."""
-    if x.size and (kernels := compiled(x, weight, strided=True)) and compiled(bias):
+    if (kernels := _compiled_for(weight, groups, x)) and (
+        bias is None or (compiled_alike(bias) and bias.dtype == x.dtype)
+    ):
         return compiled_convolution.correlate(kernels, np.ascontiguousarray(x), weight, window, bias)
     xp, outputs = namespace(x), weight.shape[-1]
     if _is_widened(x):
@@ -71,7 +75,8 @@ def correlate(x: Array, weight: Array, window: Window, groups: int = 1, bias: Ar
 
 def input_gradient(dy: Array, weight: Array, window: Window, groups: int, shape: tuple[int, ...]) -> Array:
     """The gradient of x, of this shape, from that of the result; linear in dy, so also a transposed convolution."""
-    if _is_widened(dy):
+    kernels = _compiled_for(weight, groups, dy)
+    if not kernels and _is_widened(dy):
         dx, weight = empty(shape, dy.dtype), widened(weight)
         for images in parts(max(dx, dy, key=np.size), WIDENED):
             cast(input_gradient(widened(dy[images]), weight, window, groups, dx[images].shape), dx[images])
@@ -81,7 +86,7 @@ def input_gradient(dy: Array, weight: Array, window: Window, groups: int, shape:
         if back is None:
             return _gradient_with_border(dy, weight, window, groups, shape)
         return correlate(dy, swapped(weight, groups)[::-1, ::-1], back, groups)
-    if dy.size and (kernels := compiled(dy, weight, strided=True)):
+    if kernels:
         return compiled_convolution.input_gradient(kernels, np.ascontiguousarray(dy), weight, window, shape)
     if _goes_direct(dy, weight, groups):
         return direct_input_gradient(dy, weight, window, shape)
@@ -127,7 +132,7 @@ def _gradient_with_border(dy: Array, weight: Array, window: Window, groups: int,
 
 def add_weight_gradient(x: Array, dy: Array, gradient: Array, window: Window, groups: int, accumulate: bool) -> None:
     """Overwrite the gradient of the weight, or add to it."""
-    if x.size and (kernels := compiled(x, dy, strided=True)) and compiled(gradient):
+    if (kernels := _compiled_for(gradient, groups, x, dy)) and gradient.flags.c_contiguous:
         x, dy = np.ascontiguousarray(x), np.ascontiguousarray(dy)
         compiled_convolution.add_weight_gradient(kernels, x, dy, gradient, window, bool(accumulate))
         return
@@ -155,6 +160,14 @@ def swapped(weight: Array, groups: int) -> Array:
     *kernel, inputs, outputs = weight.shape
     by_group = weight.reshape(*kernel, inputs, groups, outputs // groups)
     return by_group.swapaxes(-3, -1).reshape(*kernel, outputs // groups, groups * inputs)
+
+
+def _compiled_for(weight: Array, groups: int, *images: Array) -> Any:
+    """Return the kernels if they take a weight and these images as they are, else None."""
+    kernels = compiled_alike(weight, *images, strided=True) if images[0].size else None
+    return (
+        kernels if kernels and (weight.itemsize == 4 or compiled_convolution.takes_bfloat16(weight, groups)) else None
+    )
 
 
 def _is_widened(images: Array) -> bool:

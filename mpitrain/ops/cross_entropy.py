@@ -20,7 +20,7 @@ import numpy as np
 from mpitrain.base.array import Array, namespace
 from mpitrain.base.memory import empty
 from mpitrain.base.native import compiled
-from mpitrain.ops.cast import is_half, wide_type, widened
+from mpitrain.ops.cast import for_kernel, is_half, wide_type, widened
 from mpitrain.ops.exponential import exponentiate
 from mpitrain.ops.launch import NULL, attribute, in_packs, int32s, launch, type_name, units_of
 from mpitrain.ops.matmul import matmul
@@ -70,7 +70,8 @@ def cross_entropy(
     check_labels(labels, classes)
     gradient = logits if in_place else empty(logits.shape, logits.dtype)
     factors = None if weights is None else weights[labels]
-    if rows and (kernels := compiled(logits)):
+    rounds_twice = weights is not None and is_half(logits.dtype)  # if it were weighed after the kernel
+    if rows and not rounds_twice and (kernels := compiled(halves=(logits,))):
         return CrossEntropy(
             *_by_kernel(kernels, logits, labels, counted, scale, smoothing, gradient, factors), gradient
         )
@@ -139,7 +140,7 @@ def _by_kernel(
     if counted is not None:
         labels[~counted] = -1
     scale = scale if type(scale) is float else np.asarray(scale).item()
-    kernels.cross_entropy(logits, labels, gradient, losses, hits, scale, smoothing)
+    kernels.cross_entropy(for_kernel(logits), labels, for_kernel(gradient), losses, hits, scale, smoothing)
     _weigh(losses, gradient, factors)
     return float(np.add.reduce(losses)), hits.count(1)
 

@@ -25,8 +25,8 @@ import numpy as np
 
 from mpitrain.base.array import Array, namespace
 from mpitrain.base.memory import empty
-from mpitrain.base.native import compiled
-from mpitrain.ops.cast import wide_type
+from mpitrain.base.native import compiled, compiled_alike
+from mpitrain.ops.cast import for_kernel, wide_type
 from mpitrain.ops.gather import Origins
 from mpitrain.ops.launch import NULL, THREADS, blocks, in_packs, launch, type_name
 
@@ -169,8 +169,8 @@ def dropout_backward(kept: Any, dy: Array, level: int, out: Array) -> None:
     width = dy.size // rows if rows else 0
     factor = np.asarray(scale, wide_type(dy.dtype))
     flat_dy, flat_out = dy.reshape(rows, width), out.reshape(rows, width)
-    if rows and (kernels := compiled(flat_dy, flat_out)):
-        kernels.dropout(kept, flat_dy, flat_out, scale)
+    if rows and (kernels := compiled_alike(flat_dy, flat_out)):
+        kernels.dropout(kept, for_kernel(flat_dy), for_kernel(flat_out), scale)
         return
     step = max(1, TILE // max(1, groups))
     for start in range(0, rows, step):

@@ -10,7 +10,7 @@ import numpy as np
 from mpitrain.base.array import Array, namespace
 from mpitrain.base.memory import empty
 from mpitrain.base.native import compiled
-from mpitrain.ops.cast import wide_type
+from mpitrain.ops.cast import cast, for_kernel, wide_type, widened
 from mpitrain.ops.indices import Site, checked_indices, record_for
 from mpitrain.ops.launch import THREADS, blocks, launch, type_name
 
@@ -56,6 +56,12 @@ def scatter_add(gradient: Array, ids: Array, rows: Array, accumulate: bool) -> N
     xp, ids, rows = namespace(gradient), ids.reshape(-1), rows.reshape(ids.size, gradient.shape[1])
     if kernels := compiled(gradient, rows):
         kernels.scatter_add(gradient, np.require(ids, np.int64, ("C", "A")), rows)
+        return
+    if kernels := compiled(bfloat16=(gradient, rows)):
+        touched, places = np.unique(ids, return_inverse=True)
+        sums = widened(gradient[touched])
+        kernels.scatter_add(sums, places, for_kernel(rows))
+        gradient[touched] = cast(sums, empty(sums.shape, gradient.dtype))
         return
     order = xp.argsort(ids, kind="stable")
     ordered = ids[order]

@@ -1,7 +1,7 @@
-"""The matrix product: by kernels/native/matmul.c for float32 on the CPU, else by BLAS or cuBLAS.
+"""The matrix product: by kernels/native/matmul.c for float32 and bfloat16 on the CPU, else by BLAS or cuBLAS.
 
-Half types are multiplied in float32, summed in float32 and rounded once, which is what the tensor cores do. A CPU has
-no such product: there the operands are widened first.
+Half types are multiplied in float32, summed in float32 and rounded once, which is what the tensor cores do. The
+compiled product does so for bfloat16, on the processor's tiles if it has any. Else the operands are widened first.
 
 The right factor alone may be of a half type: a frozen weight in its published type. The compiled product converts
 bfloat16 while it packs. Else some columns at a time are converted first.
@@ -22,7 +22,7 @@ import numpy as np
 
 from mpitrain.base.array import Array, namespace
 from mpitrain.base.memory import empty
-from mpitrain.base.native import compiled, kernel_path
+from mpitrain.base.native import compiled, compiled_alike, kernel_path
 from mpitrain.base.process.capturing import one_call
 from mpitrain.ops import cublas
 from mpitrain.ops.bias_activation import activation_number, bias_activation
@@ -30,7 +30,7 @@ from mpitrain.ops.cast import converted, copy_rounded, for_kernel, is_half, wide
 from mpitrain.ops.cublas import Span
 from mpitrain.ops.integer_matmul import integer_product
 from mpitrain.ops.launch import PACK, THREADS, Striding, fitted, in_packs, int32s, int64s, launch, type_name, units_of
-from mpitrain.ops.product_precision import stacked_product, takes_integers
+from mpitrain.ops.product_precision import stacked_product, takes_integers, tiles_for
 
 # Arrays of any shape as matrices of rows, which is how layers and kernels see what has one last axis to work on.
 
@@ -101,7 +101,7 @@ def matmul(a: Array, b: Array, out: Array, accumulate: bool = False, reproducibl
 
 def _by_kernel(kernels: Any, a: Array, b: Array, out: Array, accumulate: bool, reproducible: bool) -> None:
     if reproducible:
-        kernels.matmul(*_as_stacks(a, b, out), None, None, 0, bool(accumulate), True)
+        kernels.matmul(*map(for_kernel, _as_stacks(a, b, out)), None, None, 0, bool(accumulate), True, 0)
     else:
         stacked_product(kernels, *_as_stacks(a, b, out), accumulate=bool(accumulate))
 
@@ -147,7 +147,7 @@ def rows_product(
 def _times_half(a: Array, b: Array, out: Array, accumulate: bool, reproducible: bool) -> None:
     """Do the work of `matmul` for a matrix b of a half type."""
     if kernels := _compiled_for(a, b, out):
-        _by_kernel(kernels, a, for_kernel(b), out, accumulate, reproducible)
+        _by_kernel(kernels, a, b, out, accumulate, reproducible)
         return
     step = max(FEW_ROWS, CONVERTED // max(1, len(b)))
     for start in range(0, b.shape[1], step):
@@ -167,11 +167,11 @@ def linear(
 
     The compiled kernel applies bias and activation to each part of the product while that is in the cache.
     """
-    is_wide = not is_half(weight.dtype)
-    has_own_kernel = is_wide and _has_one_row_or_column(x, weight)
-    if not has_own_kernel and (kernels := _compiled_for(x, weight, out)) and compiled(bias, slope):
-        stacks = _as_stacks(x, for_kernel(weight), out)
-        if is_wide and _may_be_sparse(x, weight):
+    is_alike = x.itemsize == weight.itemsize
+    has_own_kernel = is_alike and _has_one_row_or_column(x, weight)
+    if not has_own_kernel and (kernels := _compiled_for(x, weight, out)) and _fit_result(out, bias, slope):
+        stacks = _as_stacks(x, weight, out)
+        if is_alike and _may_be_sparse(x, weight):
             one_call(_sparse_or_dense_linear, _sample_of(x), *stacks, bias, activation, slope, writes=[out, slope])
         else:
             stacked_product(kernels, *stacks, bias, slope, activation_number(activation))
@@ -182,6 +182,11 @@ def linear(
     return out
 
 
+def _fit_result(out: Array, bias: Array | None, slope: Array | None) -> bool:
+    """Return whether the compiled product takes a bias and a slope beside this result."""
+    return bool(compiled(bfloat16=(bias, slope)) if out.itemsize == 2 else compiled(bias, slope))
+
+
 # A product that may skip zeros chooses its kernel by the numbers, and so does each replay of it. Its matrices come as
 # stacks of one, since a replay has such views for free.
 
@@ -190,11 +195,13 @@ def _may_be_sparse(a: Array, b: Array) -> bool:
     """Return whether the product is large enough to gain by skipping the zeros of `a`."""
     if not (a.ndim == b.ndim == 2 and b.shape[1] >= LEAST_COLUMNS and min(a.shape) >= LEAST_SIDE):
         return False
-    return isinstance(a, np.ndarray) and a.flags.forc and not takes_integers(len(a), len(b), b.shape[1])
+    if not (isinstance(a, np.ndarray) and a.flags.forc):
+        return False
+    return not (takes_integers(len(a), len(b), b.shape[1]) or (a.dtype.char == "E" and tiles_for(a)))
 
 
 def _sample_of(a: Array) -> Array:
-    return a.ravel("K")[::SAMPLE_STEP]
+    return for_kernel(a).ravel("K")[::SAMPLE_STEP]
 
 
 def _is_sparse(sample: Array) -> bool:
@@ -206,7 +213,7 @@ def _is_sparse(sample: Array) -> bool:
 def _sparse_or_dense(sample: Array, a: Array, b: Array, out: Array, accumulate: bool) -> None:
     kernels = compiled()
     if _is_sparse(sample):
-        kernels.sparse_matmul(a[0], b[0], out[0], bool(accumulate))
+        kernels.sparse_matmul(for_kernel(a[0]), for_kernel(b[0]), for_kernel(out[0]), bool(accumulate))
     elif not accumulate and a.shape[1] <= FEW_ROWS and _has_few_rows(a[0], b[0]):
         _transposed_product(a[0], b[0], out[0], False)
     else:
@@ -220,7 +227,7 @@ def _sparse_or_dense_linear(
     if not _is_sparse(sample):
         stacked_product(kernels, x, weight, out, bias, slope, activation_number(activation))
         return
-    kernels.sparse_matmul(x[0], weight[0], y := out[0], False)
+    kernels.sparse_matmul(for_kernel(x[0]), for_kernel(weight[0]), for_kernel(y := out[0]), False)
     if bias is not None or activation != "identity":
         bias_activation(y, bias, activation, y, slope)
 
@@ -231,7 +238,9 @@ def _transposed_product(a: Array, b: Array, out: Array, reproducible: bool) -> N
 
 
 def _has_few_rows(a: Array, b: Array) -> bool:
-    """Return whether b is a transposed matrix that is large beside the rows of a."""
+    """Return whether b is a transposed matrix that is large beside the rows of a, and is packed as floats."""
+    if b.itemsize == 2:
+        return False
     return bool(a.ndim == b.ndim == 2 and 1 < len(a) <= FEW_ROWS < b.shape[1] and 8 * len(a) <= len(b) and b.flags.fnc)
 
 
@@ -245,9 +254,9 @@ def _times_vector(kernels: Any, a: Array, b: Array) -> Array:
     matrix, vector = (b.T, a) if len(a) == 1 else (a, b)
     sums = empty((len(matrix),), np.float64)
     if matrix.flags.c_contiguous:
-        kernels.row_dots(matrix, vector.ravel(), sums)
+        kernels.row_dots(for_kernel(matrix), widened(vector.ravel()), sums)
     else:
-        kernels.column_dots(matrix.T, vector.ravel(), sums)
+        kernels.column_dots(for_kernel(matrix.T), widened(vector.ravel()), sums)
     return sums.reshape(len(a), b.shape[1])
 
 
@@ -257,8 +266,11 @@ def _compiled_for(a: Array, b: Array, out: Array) -> Any:
         return None
     if out.shape[-1] != 1 and out.strides[-1] != out.itemsize:
         return None
-    is_bfloat16 = b.dtype.kind == "V" and b.ndim == 2 and isinstance(b, np.ndarray) and b.flags.aligned
-    return compiled(a, None if is_bfloat16 else b, out, strided=True)
+    if b.dtype.char != "E" or out.itemsize == 2:
+        return compiled_alike(a, b, out, strided=True)
+    if a.itemsize == 2:
+        return compiled(out, strided=True, bfloat16=(a, b))
+    return compiled(a, out, strided=True, bfloat16=(b,))
 
 
 def _as_stacks(a: Array, b: Array, out: Array) -> tuple[Array, Array, Array]:

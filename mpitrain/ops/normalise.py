@@ -25,7 +25,7 @@ import numpy as np
 from mpitrain.base.array import Array, namespace
 from mpitrain.base.memory import empty
 from mpitrain.base.native import compiled
-from mpitrain.ops.cast import for_kernel, wide_type, widened
+from mpitrain.ops.cast import for_kernel, wide_type
 from mpitrain.ops.launch import NULL, in_packs, int32s, launch, type_name, units_of
 
 FILE = "layer_norm.cu"
@@ -60,9 +60,7 @@ def normalise(
     rstd = empty((rows,), wide)
     mean = empty((rows,), wide) if centred else None
     if kernels := compiled(halves=(x, gain, bias)):
-        kernels.layer_norm(
-            for_kernel(x), widened(gain), None if bias is None else widened(bias), for_kernel(y), mean, rstd, eps
-        )
+        kernels.layer_norm(for_kernel(x), for_kernel(gain), for_kernel(bias), for_kernel(y), mean, rstd, eps)
         return y, mean, rstd
     gain, bias = gain.astype(wide, copy=False), None if bias is None else bias.astype(wide, copy=False)
     average = np.full(width, 1 / width, wide)
@@ -98,7 +96,7 @@ def normalise_backward(
     dx = empty(x.shape, x.dtype) if of_input else None
     if kernels := compiled(mean, rstd, halves=(x, gain, dy)):
         sums = empty((2, width), np.float64)
-        kernels.layer_norm_backward(for_kernel(x), mean, rstd, widened(gain), for_kernel(dy), for_kernel(dx), sums)
+        kernels.layer_norm_backward(for_kernel(x), mean, rstd, for_kernel(gain), for_kernel(dy), for_kernel(dx), sums)
         return Slopes(dx, *sums.astype(wide)) if of_weights else Slopes(dx, None, None)
     sums = empty((2, width), wide)
     sums[...] = 0

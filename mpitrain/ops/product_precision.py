@@ -12,6 +12,7 @@ import numpy as np
 
 from mpitrain.base import native
 from mpitrain.base.process.capturing import CAPTURE, one_call
+from mpitrain.ops.cast import for_kernel
 
 LEAST_SIDE = 128  # of rows, depth and columns: else quantising costs more than it saves
 INTERCHANGEABLE = ("fp32", "int16")  # the precisions that differ in their products alone
@@ -70,6 +71,11 @@ def takes_tf32() -> bool:
     return (products := _CURRENT.get()) is not None and products.in_tf32
 
 
+def tiles_for(factor: np.ndarray) -> int:
+    """Return the address of the tiles that multiply an array of this type; 0 if there are none."""
+    return native.bfloat16_tiles().address if factor.itemsize == 2 else 0
+
+
 def stacked_product(
     kernels: Any,
     a: np.ndarray,
@@ -80,20 +86,23 @@ def stacked_product(
     activation: int = 0,
     accumulate: bool = False,
 ) -> None:
-    """Compute the product of kernels/native/matmul.c, on floats or on integers.
+    """Compute the product of kernels/native/matmul.c, on floats, on integers, or on the tiles for bfloat16.
 
     Args:
         a: (stack, rows..., depth...).
         b: (stack, depth..., columns).
         out: (stack, rows..., columns).
     """
+    if a.itemsize == 2 or out.itemsize == 2:
+        kernels.matmul(*map(for_kernel, (a, b, out, bias, slope)), activation, accumulate, False, tiles_for(a))
+        return
     products, rest = _CURRENT.get(), (out, bias, slope, activation, accumulate)
     if not (products and products.on_integers and _is_large(a, b, out)):
-        kernels.matmul(a, b, *rest, False)
+        kernels.matmul(a, for_kernel(b), *rest, False, 0)
     elif CAPTURE.get() is not None:  # a record gets one call, with the copies inside it
         one_call(stacked_product, native.kernel_path().kernels, a, b, *rest, writes=[out, slope])
     else:
-        kernels.integer_matmul(_with_runs(a, out.ndim - 2), _with_runs(b, b.ndim - 2), *rest)
+        kernels.integer_matmul(_with_runs(a, out.ndim - 2), for_kernel(_with_runs(b, b.ndim - 2)), *rest)
         products.has_had_any = True
 
 

@@ -17,7 +17,8 @@ from typing import Any
 import numpy as np
 
 from mpitrain.base.array import Array, namespace
-from mpitrain.ops.cast import is_half
+from mpitrain.base.native import compiled
+from mpitrain.ops.cast import for_kernel, is_half
 from mpitrain.ops.gather import Origins
 from mpitrain.ops.launch import NULL, THREADS, blocks, launch, type_name
 
@@ -82,6 +83,10 @@ def rotate(
     steps = (
         range(start, start + rounded) if origins is None else tuple((start + origins.rows % origins.length).tolist())
     )
+    if x.size and rows.strides[-1] == x.itemsize and (kernels := compiled(strided=True, bfloat16=(rows,))):
+        cosines, sines = _cosines_and_sines(steps, heads, width, rotary, back)
+        kernels.rotary(for_kernel(rows), cosines[:length], sines[:length])
+        return
     turns = _turns(steps, heads, width, rotary, back, kind)[:length]
     if is_half(x.dtype):
         whole = rows.astype(np.float32).view(kind)
@@ -100,6 +105,15 @@ def _turns(steps: Sequence[int], heads: int, width: int, rotary: float | Rotary,
     turns = np.ones((len(steps), width // 2), kind)
     turns[:, : angles.shape[1]] = _factor(rotary) * np.exp((-1j if back else 1j) * angles)
     return np.tile(turns, heads)
+
+
+@lru_cache(maxsize=8)
+def _cosines_and_sines(
+    steps: Sequence[int], heads: int, width: int, rotary: float | Rotary, back: bool
+) -> tuple[Array, Array]:
+    """Return the real and the imaginary parts of the `_turns`, each contiguous."""
+    turns = _turns.__wrapped__(steps, heads, width, rotary, back, np.complex64)
+    return turns.real.copy(), turns.imag.copy()
 
 
 @lru_cache(maxsize=64)

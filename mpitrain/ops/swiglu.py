@@ -12,7 +12,7 @@ from mpitrain.base.array import Array, namespace
 from mpitrain.base.memory import empty
 from mpitrain.base.native import compiled
 from mpitrain.ops.bias_activation import TILE, activation_number, bias_activation
-from mpitrain.ops.cast import wide_type, widened
+from mpitrain.ops.cast import for_kernel, wide_type, widened
 from mpitrain.ops.launch import NULL, THREADS, in_packs, launch, over_rows, type_name, units_of
 
 
@@ -44,8 +44,8 @@ def _one_pass(x: Array, dy: Array | None, activation: str, out: Array) -> Array:
         arguments = (x, NULL if dy is None else dy, out, *numbers)
         launch(xp, "swiglu.cu", f"swiglu_{type_name(x.dtype)}", grid, block, arguments)
         return out
-    if kernels := compiled(x, dy, out):
-        kernels.swiglu(x, dy, out, activation_number(activation))
+    if kernels := compiled(halves=(x, dy, out)):
+        kernels.swiglu(for_kernel(x), for_kernel(dy), for_kernel(out), activation_number(activation))
         return out
     height = max(1, TILE // width)
     for start in range(0, rows, height):

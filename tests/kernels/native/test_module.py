@@ -24,7 +24,7 @@ def floats(*shape):
 
 
 def product(a, b, out, bias=None):
-    return "matmul", a, b, out, bias, None, 0, False, False
+    return "matmul", a, b, out, bias, None, 0, False, False, 0
 
 
 @pytest.mark.parametrize(
