@@ -125,7 +125,8 @@ def our_trainer(world: World, job: Job, steps: int, precision: str = "fp32") -> 
 class Twin:
     """The same training as that of `ours`, which has not begun, by transformers."""
 
-    def __init__(self, ours: mpitrain.Trainer, job: Job, memory: torch.memory_format):
+    def __init__(self, ours: mpitrain.Trainer, job: Job, memory: torch.memory_format, autocast: bool = False):
+        self.autocast = autocast
         self.model = their_network(ours, job).to(memory_format=memory)
         mine = draw_batch(job, ours.global_batch).rows(ours.batches.dealt(0, 0).samples)
         self.inputs, self.targets = torch.from_numpy(mine.inputs), torch.from_numpy(mine.targets)
@@ -141,8 +142,9 @@ class Twin:
 
     def step(self) -> float:
         """Train on this rank's samples, and return their mean loss."""
-        logits = self.model(self.inputs, **self.more).logits
-        loss = nn.functional.cross_entropy(logits.flatten(0, -2), self.targets.flatten())
+        with torch.autocast("cpu", torch.bfloat16, self.autocast):
+            logits = self.model(self.inputs, **self.more).logits
+            loss = nn.functional.cross_entropy(logits.flatten(0, -2), self.targets.flatten())
         self.optimiser.zero_grad(set_to_none=True)
         loss.backward()
         self.optimiser.step()

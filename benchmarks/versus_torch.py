@@ -65,6 +65,7 @@ class Variant(NamedTuple):
     bucket_mb: int
     memory: torch.memory_format
     compiled: bool = False
+    autocast: bool = False  # to bfloat16
 
 
 VARIANTS = {
@@ -72,6 +73,17 @@ VARIANTS = {
     "PyTorch, 1 MB buckets": Variant(1, torch.contiguous_format),
     "PyTorch, channels last": Variant(1, torch.channels_last),
 }
+
+
+def variants_for(config: Config, world: World) -> dict[str, Variant]:
+    """Return the eager variants that differ for this job."""
+    convolves = config.model in ("cnn", "resnet20")
+    return {
+        name: variant
+        for name, variant in VARIANTS.items()
+        if (convolves or variant.memory != torch.channels_last) and (world.size > 1 or "buckets" not in name)
+    }
+
 
 LAYERS: dict[type, Callable[[Any], nn.Module]] = {
     Conv2d: lambda conv: nn.Conv2d(
@@ -102,6 +114,7 @@ class Twin:
             self.model = nn.parallel.DistributedDataParallel(
                 self.model, bucket_cap_mb=variant.bucket_mb, gradient_as_bucket_view=True
             )
+        self.autocast = variant.autocast
         self.loss = torch.compile(self._loss) if variant.compiled else self._loss
 
     def _loss(self, inputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
@@ -110,7 +123,8 @@ class Twin:
     def step(self) -> float:
         """One global batch; the mean loss of this rank's share."""
         mine = self.dealt[self.done]
-        loss = self.loss(self.inputs[mine], self.targets[mine])
+        with torch.autocast("cpu", torch.bfloat16, self.autocast):
+            loss = self.loss(self.inputs[mine], self.targets[mine])
         self.optimiser.zero_grad(set_to_none=True)
         loss.backward()
         if self.clip is not None:
@@ -228,12 +242,7 @@ def main(
         if world.size > 1:
             join(world)
         ours = build(world, config, load(config.recipe.data, sequence=config.recipe.gpt_size.sequence))
-        convolves = model in ("cnn", "resnet20")
-        variants = {
-            name: variant
-            for name, variant in VARIANTS.items()
-            if (convolves or variant.memory != torch.channels_last) and (world.size > 1 or "buckets" not in name)
-        }
+        variants = variants_for(config, world)
         if compile:
             variants[COMPILED] = list(variants.values())[-1]._replace(compiled=True)
         theirs = {name: Twin(ours, config, variant) for name, variant in variants.items()}

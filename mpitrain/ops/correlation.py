@@ -172,7 +172,7 @@ def _compiled_for(weight: Array, groups: int, *images: Array) -> Any:
 
 def _is_widened(images: Array) -> bool:
     """Return whether images are of a half type, and go through the compiled kernels as float32, a few at a time."""
-    return bool(is_half(images.dtype) and images.size and compiled(halves=(images,)))
+    return bool(is_half(images.dtype) and images.size and isinstance(images, np.ndarray) and compiled())
 
 
 def _goes_direct(images: Array, weight: Array, groups: int) -> bool:

@@ -88,10 +88,11 @@ def matmul(a: Array, b: Array, out: Array, accumulate: bool = False, reproducibl
             out[...] = _times_vector(kernels, a, b) + out if accumulate else _times_vector(kernels, a, b)
         else:
             _by_kernel(kernels, a, b, out, accumulate, reproducible)
+    elif is_half(out.dtype):
+        sums = matmul(widened(a), widened(b), empty(out.shape, np.float32), False, reproducible)
+        copy_rounded(np.add(sums, widened(out), out=sums) if accumulate else sums, out)
     elif accumulate:
         out += matmul(a, b, empty(out.shape, out.dtype), False, reproducible)
-    elif is_half(out.dtype):
-        copy_rounded(matmul(widened(a), widened(b), empty(out.shape, np.float32)), out)
     elif not reproducible and _is_for_integers(a, b):
         one_call(_on_integers, a, b, out, writes=[out])
     else:
@@ -201,7 +202,7 @@ def _may_be_sparse(a: Array, b: Array) -> bool:
 
 
 def _sample_of(a: Array) -> Array:
-    return for_kernel(a).ravel("K")[::SAMPLE_STEP]
+    return a.ravel("K")[::SAMPLE_STEP]
 
 
 def _is_sparse(sample: Array) -> bool:

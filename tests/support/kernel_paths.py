@@ -3,8 +3,11 @@
 The installed extension gives the paths of this processor. Two more are built here: the source for AVX-512, with its 16
 lanes, in the instructions of AVX2 if the processor has no wider ones; and the fastest path by clang. With
 MPITRAIN_KERNEL_FLAGS (make test-asan) all are built here, with those flags.
+
+The tiles for bfloat16 count as paths, too: those of this processor, and both kinds with their instructions in plain C.
 """
 
+import ctypes
 import fcntl
 import hashlib
 import importlib.util
@@ -38,14 +41,27 @@ every_path = pytest.mark.parametrize(
     "path", [*INSTALLED, *(pytest.param(path, marks=pytest.mark.rebuilds) for path in REBUILT)]
 )
 
+TILES = list(native.extension().tiles())
+PLAIN_TILES = {"amx in plain C": "AMX_TILES", "avx512_bf16 in plain C": "VECTOR_TILES"}
+
+every_bfloat16_path = pytest.mark.parametrize(
+    "path",
+    [
+        *TILES,
+        *PLAIN_TILES,
+        *INSTALLED,
+        *(pytest.param(path, marks=pytest.mark.rebuilds) for path in REBUILT),
+        *(pytest.param(f"clang {name}", marks=pytest.mark.rebuilds) for name in TILES if "clang" in REBUILT),
+    ],
+)
+
 # Around the sizes of vectors, tiles and groups of rows, and primes.
 SIZES = st.sampled_from([0, 1, 2, 3, 5, 6, 7, 8, 13, 16, 17, 31, 32, 48, 53, 64, 67, 131])
 POSITIVE = SIZES.filter(bool)
 
 
-@cache
-def build(compiler, *flags):
-    """Compile the extension as setup.py does, but without any warning, and load it. Workers share the result."""
+def compile_library(compiler, *flags, only=None):
+    """Compile the extension as setup.py does, or `only` one source, without any warning. Workers share the result."""
     extension = runpy.run_path(ROOT / "setup.py")["KERNELS"]
     command = [compiler, "-fPIC", f"-I{sysconfig.get_path('include')}", *extension.extra_compile_args]
     command += [*WARNINGS, *flags]
@@ -56,13 +72,20 @@ def build(compiler, *flags):
     with library.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not library.exists():
-            objects = {source: library.with_suffix(f".{Path(source).stem}.o") for source in extension.sources}
+            files = [only] if only else extension.sources
+            objects = {source: library.with_suffix(f".{Path(source).stem}.o") for source in files}
             jobs = [subprocess.Popen([*command, "-c", source, "-o", objects[source]], cwd=ROOT) for source in objects]
             link = [*command, "-shared", *objects.values(), "-lm", "-o", library.with_suffix(".part")]
             if {job.wait() for job in jobs} != {0} or subprocess.run(link).returncode:
                 pytest.exit(f"{' '.join(command)} has failed", 1)  # else every example would try again
             library.with_suffix(".part").rename(library)
-    spec = importlib.util.spec_from_file_location("_native", library)
+    return library
+
+
+@cache
+def build(compiler, *flags):
+    """Compile the extension, and load it."""
+    spec = importlib.util.spec_from_file_location("_native", compile_library(compiler, *flags))
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
     return module
@@ -71,6 +94,10 @@ def build(compiler, *flags):
 @cache
 def load(path):
     """Return the module that has a path, and its kernels."""
+    if path in TILES or path in PLAIN_TILES:
+        return load(INSTALLED[0])
+    if path.startswith("clang "):
+        return load("clang")
     if path == "16 lanes":
         module, name = build("gcc", "-DAVX512_AS_AVX2", "-Wno-psabi", *FLAGS), "avx512"
     elif path == "clang":
@@ -80,6 +107,21 @@ def load(path):
     else:
         module, name = build("gcc", *FLAGS) if FLAGS else native.extension(), path
     return module, SimpleNamespace(**module.paths()[name])
+
+
+@cache
+def tiles_of(path):
+    """Return the tiles for bfloat16 that a path names, or none."""
+    name = path.removeprefix("clang ").removesuffix(" in plain C")
+    if path in PLAIN_TILES:
+        flags = ("-DPLAIN_INSTRUCTIONS", "-O1", "-Wno-psabi", "-fvisibility=default", *FLAGS)
+        library = ctypes.CDLL(compile_library("gcc", *flags, only="kernels/native/bfloat16_tiles.c"))
+        return native.Tiles(name, ctypes.addressof(ctypes.c_char.in_dll(library, PLAIN_TILES[path])))
+    if name not in TILES:
+        return native.Tiles("", 0)
+    if not (address := load(path)[0].open_tiles(name)):
+        pytest.skip(f"Linux refuses the tiles of {name}")
+    return native.Tiles(name, address)
 
 
 def poisoned(shape, dtype=float, _empty=np.empty):
@@ -101,10 +143,12 @@ def forced(path, threads=1):
             return getattr(kernels, name)
 
     chosen = native.KernelPath(path, kernels and Recording())
+    tiles = tiles_of(path)
     module.set_threads(threads)
     # Without the pool every array comes from malloc, so that the sanitizer sees its ends.
     with (
         mock.patch.object(native, "kernel_path", lambda: chosen),
+        mock.patch.object(native, "open_tiles", lambda names: tiles),
         mock.patch.object(memory, "SMALLEST", 1 << 60),
         mock.patch.object(np, "empty", poisoned),
     ):

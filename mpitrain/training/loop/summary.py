@@ -13,7 +13,7 @@ import numpy as np
 
 from mpitrain.base.messages.rank_names import numbered
 from mpitrain.base.messages.spelling import spelled
-from mpitrain.base.native import LOSS, compiled, kernel_path, kernel_threads
+from mpitrain.base.native import LOSS, bfloat16_tiles, compiled, kernel_path, kernel_threads
 from mpitrain.data.wording import counted
 from mpitrain.device import peak_of
 from mpitrain.engines.agreement import (
@@ -82,7 +82,8 @@ def describe_kernels(precision: str = "fp32") -> str:
     if path.kernels is None:
         return f"numpy ({path.why}: {LOSS})"
     instead = f" (fp32 in place of int16: {lack})" if precision == "int16" and (lack := lack_of_integers()) else ""
-    return f"{path.name}, {threads} thread{'s' if threads > 1 else ''} a rank{instead}"
+    tiles = bfloat16_tiles().name if precision == "bf16" else ""
+    return f"{tiles or path.name}, {threads} thread{'s' if threads > 1 else ''} a rank{instead}"
 
 
 def summarise(

@@ -7,27 +7,19 @@ import numpy as np
 import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
+from kernel_cases import attending, convolution, modes, mostly_zeros, pairs, product
 from kernel_paths import LAYOUTS, POSITIVE, SIZES, compare, every_path, forced, laid_out
 
 from mpitrain.ops import compiled_convolution, volumes
-from mpitrain.ops.attention import PLAIN, Variant, attention, attention_backward
+from mpitrain.ops.attention import Variant
 from mpitrain.ops.bias_activation import keeps_slope
 from mpitrain.ops.convolution import MODES, Window
-from mpitrain.ops.correlation import add_weight_gradient, correlate, input_gradient
 from mpitrain.ops.dropout import WeightDropout
 from mpitrain.ops.matmul import linear, matmul
 
 pytestmark = [pytest.mark.kernels, every_path]
 
 ACTIVATIONS = ["identity", "relu", "gelu", "silu", "tanh", "sigmoid", "gelu_exact"]
-
-
-def product(rows, depth, columns, layouts=("plain",) * 3, accumulate=False, stack=()):
-    def compute(draw):
-        arrays = draw(*stack, rows, depth), draw(*stack, depth, columns), draw(*stack, rows, columns)
-        return [matmul(*map(laid_out, arrays, layouts), accumulate)]
-
-    return compute
 
 
 @settings(max_examples=150)
@@ -43,13 +35,6 @@ def test_a_product_of_any_shape_and_layout(path, rows, depth, columns, layouts, 
 def test_products_of_several_blocks_and_of_a_shared_depth(path, shape, layouts):
     for accumulate in (False, True):
         assert compare(path, product(*shape, (*layouts, "rows apart"), accumulate)) == {"matmul"}
-
-
-def mostly_zeros(numbers):
-    """Return the numbers with four fifths of them, and all of one row, set to zero."""
-    kept = np.random.default_rng(0).random(numbers.shape) < 0.2
-    kept[1] = False
-    return numbers * kept
 
 
 @pytest.mark.parametrize("layouts", [("plain", "plain"), ("transposed", "rows apart"), ("plain", "transposed")])
@@ -112,7 +97,7 @@ def test_half_types_are_summed_in_float32(path, dtype):
     a, b = np.ones((3, 4096), dtype), np.ones((5, 4096), dtype)
     with forced(path) as called:
         assert (matmul(a, b.T, np.zeros((3, 5), dtype)) == 4096).all()  # a half type would stop at 2048 or 256
-    assert called == {"cast", "matmul"}
+    assert called == ({"cast", "matmul"} if dtype == np.float16 else {"matmul"})
 
 
 def test_nan_stays_in_its_row(path):
@@ -121,24 +106,6 @@ def test_nan_stays_in_its_row(path):
     with forced(path):
         found = linear(a, np.ones((9, 5), np.float32), None, "relu", np.zeros((7, 5), np.float32))
     np.testing.assert_array_equal(found, [[9] * 5] * 6 + [[np.nan] * 5])
-
-
-def convolution(images, outputs, window, groups=1, layout="plain", accumulate=False):
-    def compute(draw):
-        x, weight = laid_out(draw(*images), layout), draw(*window.kernel, images[3] // groups, outputs)
-        y = correlate(x, weight, window, groups, draw(outputs))
-        dy, gradient = laid_out(draw(*y.shape), layout), draw(*weight.shape)
-        add_weight_gradient(x, dy, gradient, window, groups, accumulate)
-        return y, input_gradient(dy, weight, window, groups, x.shape), gradient
-
-    return compute
-
-
-def pairs(least, most):
-    return st.tuples(st.integers(least, most), st.integers(least, most))
-
-
-modes = st.tuples(*[st.sampled_from(["zeros", *MODES])] * 2)
 
 
 @settings(max_examples=150)
@@ -223,20 +190,6 @@ def test_winograd_for_volumes(path, shape, outputs, places, padding, mode):
         return y, volumes.input_gradient(dy, weight, window, 1, shape), gradient
 
     assert compare(path, compute) >= {"winograd_volumes", "winograd_volumes_weight_gradient"}
-
-
-def attending(batch, queries, keys, heads, width, causal, masked, variant=PLAIN):
-    def compute(draw):
-        q, dq = draw(2, batch, queries, heads, width)
-        k, v, dk, dv = np.moveaxis(draw(batch, keys, 4, heads, width), 2, 0)
-        mask = draw(batch, keys) > 0 if masked else None
-        if masked and batch:
-            mask[0] = False  # no query of this sample sees a key
-        y, logsumexp = attention(q, k, v, width**-0.5, causal, mask, variant)
-        attention_backward(q, k, v, y, logsumexp, draw(*y.shape), (dq, dk, dv), width**-0.5, causal, mask, variant)
-        return y, logsumexp, dq, dk, dv
-
-    return compute
 
 
 @settings(max_examples=60)
