@@ -124,12 +124,13 @@ static Head open_head(const Attention *p, Size number, void *scratch, bool backw
 static void look_at_next_head(const Attention *p, const Head *h, Size number, Size first, Size count) {
     const Argument *arrays[] = {&p->q, &p->k, &p->v, &p->y, &p->dy, &p->dq, &p->dk, &p->dv};
     Head next = {.sample = (number + 1) / p->q.shape[2] % p->q.shape[0], .head = (number + 1) % p->q.shape[2]};
-    h->ahead->next = h->ahead->count = 0;
-    h->ahead->pairs = h->tiles ? 8 : 4;
+    clear_ahead(h->ahead, h->tiles);
+    h->ahead->pairs = 4;
     for (int i = 0; i < (h->backward ? 8 : 4); i++) {
-        Size length = arrays[i]->shape[1];
-        for (Size at = first * length / h->queries; at < (first + count) * length / h->queries; at++)
-            look_ahead(h->ahead, arrays[i], vector_at(arrays[i], &next, at), h->width);
+        Size length = arrays[i]->shape[1], from = first * length / h->queries,
+             to = (first + count) * length / h->queries;
+        look_at_rows(h->ahead, arrays[i], vector_at(arrays[i], &next, from), h->width, arrays[i]->strides[1],
+                     to - from);
     }
 }
 

@@ -29,13 +29,26 @@ typedef struct {
     const Size *line_offsets, *depth_offsets;
 } Lines;
 
-/* A packed factor. Its groups are `steps` apart. */
+/* A packed factor. Its groups are `steps` apart. With a `row_step` in bytes, a left factor is not packed, but a matrix
+   of whole squares as it is: see `Tiles.reads_rows`. */
 typedef struct {
     PackedStep *first;
-    Size steps;
+    Size steps, row_step;
 } Packed;
 
-/* c = left right, or c += that. The rows and columns of c are written up to multiples of SQUARE. */
+/* Where complete sums go: out = f(sums + bias), after out is added to them if `add`. Row i of the product begins at
+   number offsets[i] of `out`, and at number slope_start + i * slope_step of the `slope`. */
+typedef struct {
+    const Argument *out, *slope; /* of one type; the slope's data may be NULL */
+    const Size *offsets;
+    Size slope_start, slope_step;
+    const float *bias; /* or NULL; it is read to the end of a group */
+    int activation;
+    bool add;
+} Results;
+
+/* Compute left right, plus c if `add`. That goes to the `results`, or if they are NULL, to c. The rows and columns of
+   c are read and written up to multiples of SQUARE. */
 typedef struct {
     Packed left, right;
     Size rows, depth, columns;
@@ -43,13 +56,16 @@ typedef struct {
     Size c_step;
     bool add;
     Ahead *ahead;
+    const Results *results;
 } TileProduct;
 
 /* A thread calls `begin` before it multiplies, and `end` before its task ends. A sum runs down the depth in order, so
    its bits do not depend on its place. */
 typedef struct {
     const char *name;
-    Size cached; /* numbers of a right factor that the second-level cache holds twice, beside the rest */
+    Size cached;     /* numbers of a right factor that the second-level cache holds twice, beside the rest */
+    Size deepest;    /* of a block of the factors */
+    bool reads_rows; /* of a left factor that is not packed */
     Packed (*pack)(const Lines *lines, bool is_right, PackedStep *to);
     void (*multiply)(const TileProduct *product);
     void (*begin)(void), (*end)(void);

@@ -19,6 +19,8 @@ INLINE Run load_halves(Run others, uint32_t mask, const uint16_t *from) {
     return (Run)_mm512_mask_loadu_epi16((__m512i)others, mask, from);
 }
 
+INLINE void store_halves(uint16_t *to, uint32_t mask, Run run) { _mm512_mask_storeu_epi16(to, mask, (__m512i)run); }
+
 INLINE Vector load_floats(Vector others, uint16_t mask, const float *from) {
     return _mm512_mask_loadu_ps(others, mask, from);
 }
@@ -41,11 +43,16 @@ INLINE void shape_tiles(const TileShapes *shapes) { __asm__ volatile("ldtilecfg 
 
 #else
 
-/* VMOVDQU16 with a mask: it reads only the numbers that the mask names. */
+/* VMOVDQU16 with a mask: it touches only the numbers that the mask names. */
 static Run load_halves(Run others, uint32_t mask, const uint16_t *from) {
     for (int i = 0; i < 32; i++)
         if (mask >> i & 1) others[i] = from[i];
     return others;
+}
+
+static void store_halves(uint16_t *to, uint32_t mask, Run run) {
+    for (int i = 0; i < 32; i++)
+        if (mask >> i & 1) to[i] = run[i];
 }
 
 /* VMOVUPS with a mask. */

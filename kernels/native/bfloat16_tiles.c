@@ -12,7 +12,11 @@
 #include <immintrin.h>
 #include <sys/syscall.h>
 #include <unistd.h>
-#define TARGET "avx512f,avx512bw,avx512dq,avx512vl,avx512bf16,amx-tile,amx-bf16"
+#define TARGET "avx512f,avx512bw,avx512dq,avx512vl,avx512bf16,amx-tile,amx-bf16,avx2,fma"
+#define FUSED_MULTIPLY_ADD _mm512_fmadd_ps
+#define FIRST_LANES(n) ((1u << larger(0, smaller(n, LANES))) - 1)
+#define LOAD_FIRST(from, n) _mm512_maskz_loadu_ps(FIRST_LANES(n), from)
+#define STORE_FIRST(to, x, n) _mm512_mask_storeu_ps(to, FIRST_LANES(n), x)
 #endif
 
 #if defined(TARGET) && defined(__clang__)
@@ -25,6 +29,7 @@ PRAGMA(GCC target(TARGET))
 #define LANES 16
 #include "vector.h"
 
+#include "activations.h"
 #include "bfloat16_instructions.h"
 #include "square.h"
 
@@ -143,24 +148,84 @@ static Packed pack(const Lines *given, bool is_right, PackedStep *packed) {
     return (Packed){packed, steps};
 }
 
-/* The lines that a product still has to prefetch, and how many at a time. */
-typedef struct {
-    const uintptr_t *line, *end;
-    Size each;
-} Prefetches;
+/* Results. The sums of up to 32 x 32 of them wait in the first-level cache, and become results row by row. */
 
-INLINE Prefetches prefetches_of(const Ahead *ahead, Size each) {
-    return (Prefetches){ahead->lines + ahead->next, ahead->lines + ahead->count, each};
+typedef struct {
+    _Alignas(CACHE_LINE) float sums[STEP_LINES][STEP_LINES];
+    Size row, column, rows, columns; /* their place in the product */
+    Size done;                       /* rows */
+} Waiting;
+
+INLINE void wait_for_results(Waiting *waiting, const TileProduct *p, Size row, Size rows, Size column) {
+    waiting->row = row;
+    waiting->column = column;
+    waiting->rows = smaller(rows, p->rows - row);
+    waiting->columns = smaller(STEP_LINES, p->columns - column);
+    waiting->done = 0;
 }
 
-INLINE void prefetch_some(Prefetches *ahead) {
-    for (const uintptr_t *stop = ahead->line + smaller(ahead->each, ahead->end - ahead->line); ahead->line < stop;)
-        __builtin_prefetch((const void *)*ahead->line++, 0, 2);
+/* Read `count` numbers of an array into two vectors. */
+INLINE void load_results(const Argument *array, Size at, Size count, Vector *x) {
+    if (array->type == BFLOAT16) {
+        Run zeros = {0}, run = load_halves(zeros, (UINT64_C(1) << count) - 1, array->halves + at);
+        x[0] = (Vector)INTERLEAVED(zeros, run, 0);
+        x[1] = (Vector)INTERLEAVED(zeros, run, 16);
+    } else {
+        for (int j = 0; j < 2; j++) x[j] = load(array->floats + at + j * LANES, smaller(count - j * LANES, LANES));
+    }
+}
+
+INLINE void store_results(bool half, void *numbers, Size at, Size count, const Vector *x) {
+    if (half) {
+        store_halves((uint16_t *)numbers + at, (UINT64_C(1) << count) - 1, round_floats(x[0], x[1]));
+    } else {
+        for (int j = 0; j < 2; j++) store((float *)numbers + at + j * LANES, x[j], smaller(count - j * LANES, LANES));
+    }
+}
+
+/* `is_usual` says that the results are bfloat16, and are not added. */
+INLINE void finish_by(int activation, bool is_usual, const Results *r, Waiting *waiting, Size end) {
+    Size column = waiting->column, count = waiting->columns;
+    const Size *offsets = r->offsets + waiting->row;
+    bool half = is_usual || r->out->type == BFLOAT16;
+    void *out = r->out->data, *slope = has_slope(activation) ? r->slope->data : NULL;
+    Vector bias[2] = {0};
+    if (r->bias) memcpy(bias, r->bias + column, sizeof bias);
+    for (Size i = waiting->done; i < end; i++) {
+        Vector z[2], old[2] = {0}, slopes[2] = {0};
+        memcpy(z, waiting->sums[i], sizeof z);
+        if (!is_usual && r->add) load_results(r->out, offsets[i] + column, count, old);
+#pragma GCC unroll 2
+        for (int j = 0; j < 2; j++)
+            z[j] = activation_of((is_usual ? z[j] : z[j] + old[j]) + bias[j], activation, slopes + j);
+        store_results(half, out, offsets[i] + column, count, z);
+        if (slope)
+            store_results(half, slope, r->slope_start + (waiting->row + i) * r->slope_step + column, count, slopes);
+    }
+    waiting->done = end;
+}
+
+/* Turn so many more rows of the sums into results. */
+static __attribute__((noinline)) void finish(const Results *r, Waiting *waiting, Size rows) {
+    Size end = smaller(waiting->done + rows, waiting->rows);
+    int kind = r->out->type == BFLOAT16 && !r->add ? r->activation : -1;
+    switch (kind) {
+    case IDENTITY:
+        return finish_by(IDENTITY, true, r, waiting, end);
+    case RELU:
+        return finish_by(RELU, true, r, waiting, end);
+    case GELU:
+        return finish_by(GELU, true, r, waiting, end);
+    case GELU_EXACT:
+        return finish_by(GELU_EXACT, true, r, waiting, end);
+    default:
+        return finish_by(r->activation, false, r, waiting, end);
+    }
 }
 
 /* AVX-512 BF16. The sums of 8 rows and 2 vectors, or of 16 rows and one, stay in registers. */
 
-INLINE void vector_tile(const TileProduct *p, Size row, Size column, int rows, int vectors, Prefetches *ahead) {
+INLINE void vector_tile(const TileProduct *p, Size row, Size column, int rows, int vectors, Waiting *waiting) {
     const PackedStep *a = p->left.first + row / STEP_LINES * p->left.steps;
     const PackedStep *b = p->right.first + column / STEP_LINES * p->right.steps;
     float *c = p->c + row * p->c_step + column;
@@ -170,7 +235,7 @@ INLINE void vector_tile(const TileProduct *p, Size row, Size column, int rows, i
         sums[n] = p->add ? load(c + n / vectors * p->c_step + n % vectors * LANES, LANES) : splat(0);
     for (Size left = divide_up(p->depth, 2); left > 0; left -= SQUARE, a++, b++) {
         const uint32_t(*lines)[SQUARE] = a->squares[row / SQUARE % 2] + row % SQUARE;
-        prefetch_some(ahead);
+        prefetch_stripes(p->ahead, divide_up(p->ahead->pairs, 2)); /* four such tiles make a step */
 #pragma GCC unroll 2
         for (Size word = 0; word < smaller(left, SQUARE); word++) {
             Words columns[2];
@@ -181,23 +246,29 @@ INLINE void vector_tile(const TileProduct *p, Size row, Size column, int rows, i
                 sums[n] = add_pair_products(sums[n], lines[n / vectors][word] + (Words){0}, columns[n % vectors]);
         }
     }
+    float *to = p->results ? waiting->sums[0] : c;
+    Size step = p->results ? STEP_LINES : p->c_step;
 #pragma GCC unroll 16
-    for (int n = 0; n < SQUARE; n++) store(c + n / vectors * p->c_step + n % vectors * LANES, sums[n], LANES);
+    for (int n = 0; n < SQUARE; n++) store(to + n / vectors * step + n % vectors * LANES, sums[n], LANES);
+    if (!p->results) return;
+    wait_for_results(waiting, p, row, rows, column);
+    finish(p->results, waiting, rows);
 }
 
 static void multiply_on_vectors(const TileProduct *p) {
-    Prefetches ahead = prefetches_of(p->ahead, divide_up(p->ahead->pairs, 2)); /* four tiles make a step */
+    Waiting waiting;
+    if (p->results && p->columns <= SQUARE)
+        memset(waiting.sums, 0, sizeof waiting.sums / 2); /* no subnormal leftovers */
     for (Size first = 0; first < p->rows; first += STEP_LINES) {
         for (Size column = 0; column < p->columns; column += STEP_LINES) {
             Size end = smaller(first + STEP_LINES, p->rows);
             if (column + SQUARE < p->columns) {
-                for (Size row = first; row < end; row += 8) vector_tile(p, row, column, 8, 2, &ahead);
+                for (Size row = first; row < end; row += 8) vector_tile(p, row, column, 8, 2, &waiting);
             } else {
-                for (Size row = first; row < end; row += 16) vector_tile(p, row, column, 16, 1, &ahead);
+                for (Size row = first; row < end; row += 16) vector_tile(p, row, column, 16, 1, &waiting);
             }
         }
     }
-    p->ahead->next = ahead.line - p->ahead->lines;
 }
 
 /* AMX. Tiles 0 to 3 hold 2 x 2 squares of sums, 4 and 5 a step of the left factor, 6 and 7 one of the right. */
@@ -210,60 +281,81 @@ static void begin_amx(void) {
 
 static void end_amx(void) { RELEASE_TILES(); }
 
-/* `tall` and `wide` say whether there is a second square of rows, and of columns. A right factor that `streams`
-   leaves the first-level cache to the left one. */
-INLINE void amx_tile(const TileProduct *p, Size row, Size column, bool tall, bool wide, bool streams,
-                     Prefetches *ahead) {
-    const PackedStep *a = p->left.first + row / STEP_LINES * p->left.steps, *end = a + steps_in(p->depth);
-    const PackedStep *b = p->right.first + column / STEP_LINES * p->right.steps;
-    float *upper = p->c + row * p->c_step + column, *lower = tall ? upper + SQUARE * p->c_step : upper;
-    Size stride = p->c_step * sizeof(float);
-    if (p->add) {
-        LOAD_TILE(0, upper, stride);
-        if (wide) LOAD_TILE(1, upper + SQUARE, stride);
-        if (tall) LOAD_TILE(2, lower, stride);
-        if (tall && wide) LOAD_TILE(3, lower + SQUARE, stride);
-    } else {
-        ZERO_TILE(0);
-        ZERO_TILE(1);
-        ZERO_TILE(2);
-        ZERO_TILE(3);
-    }
-    for (; a < end; a++, b++) {
-        LOAD_TILE(4, a->squares[0], CACHE_LINE);
-        if (streams) STREAM_TILE(6, b->squares[0], CACHE_LINE);
-        if (!streams) LOAD_TILE(6, b->squares[0], CACHE_LINE);
+/* gcc does not know that the tiles' instructions read and write memory. */
+INLINE void order_memory(void) { __asm__ volatile("" ::: "memory"); }
+
+/* A factor that is streamed leaves the first-level cache to the other. */
+enum { STREAM_NONE, STREAM_RIGHT, STREAM_BOTH, CACHED_STEPS = 16 };
+
+#define FETCH_TILE(tile, streams, from, stride)                                                                        \
+    do {                                                                                                               \
+        if (streams) STREAM_TILE(tile, from, stride);                                                                  \
+        if (!(streams)) LOAD_TILE(tile, from, stride);                                                                 \
+    } while (0)
+
+/* `tall` and `wide` say whether there is a second square of rows, and of columns. While the tiles multiply, the vector
+   units finish the sums that are `waiting` from the call before. */
+INLINE void amx_tile(const TileProduct *p, Size row, Size column, bool tall, bool wide, int streams, Waiting *waiting) {
+    Size steps = steps_in(p->depth), row_step = p->left.row_step, lines = 2 * p->ahead->pairs;
+    const char *a = (const char *)p->left.first +
+                    (row_step ? row * row_step : row / STEP_LINES * p->left.steps * (Size)sizeof(PackedStep));
+    Size a_stride = row_step ? row_step : CACHE_LINE, a_step = row_step ? CACHE_LINE : sizeof(PackedStep);
+    const PackedStep *b = p->right.first + column / STEP_LINES * p->right.steps, *end = b + steps;
+    float *c = p->c + row * p->c_step + column;
+    Size step = p->c_step, rows_at_once = steps >= STEP_LINES ? 1 : steps >= 16 ? 2 : steps >= 8 ? 4 : 8;
+    ZERO_TILE(0);
+    ZERO_TILE(1);
+    ZERO_TILE(2);
+    ZERO_TILE(3);
+    if (p->add) LOAD_TILE(0, c, 4 * step);
+    if (p->add && wide) LOAD_TILE(1, c + SQUARE, 4 * step);
+    if (p->add && tall) LOAD_TILE(2, c + SQUARE * step, 4 * step);
+    if (p->add && tall && wide) LOAD_TILE(3, c + SQUARE * step + SQUARE, 4 * step);
+    for (; b < end; a += a_step, b++) {
+        FETCH_TILE(4, streams == STREAM_BOTH, a, a_stride);
+        FETCH_TILE(6, streams, b->squares[0], CACHE_LINE);
         MULTIPLY_TILES(0, 4, 6);
-        if (wide && streams) STREAM_TILE(7, b->squares[1], CACHE_LINE);
-        if (wide && !streams) LOAD_TILE(7, b->squares[1], CACHE_LINE);
+        if (wide) FETCH_TILE(7, streams, b->squares[1], CACHE_LINE);
         if (wide) MULTIPLY_TILES(1, 4, 7);
-        if (tall) LOAD_TILE(5, a->squares[1], CACHE_LINE);
+        if (tall) FETCH_TILE(5, streams == STREAM_BOTH, a + SQUARE * a_stride, a_stride);
         if (tall) MULTIPLY_TILES(2, 5, 6);
         if (tall && wide) MULTIPLY_TILES(3, 5, 7);
-        prefetch_some(ahead);
+        prefetch_stripes(p->ahead, lines);
+        if (waiting->done < waiting->rows) finish(p->results, waiting, rows_at_once);
     }
-    STORE_TILE(0, upper, stride);
-    if (wide) STORE_TILE(1, upper + SQUARE, stride);
-    if (tall) STORE_TILE(2, lower, stride);
-    if (tall && wide) STORE_TILE(3, lower + SQUARE, stride);
+    if (waiting->done < waiting->rows) finish(p->results, waiting, STEP_LINES);
+    if (p->results) {
+        c = waiting->sums[0];
+        step = STEP_LINES;
+        wait_for_results(waiting, p, row, STEP_LINES, column);
+    }
+    order_memory();
+    STORE_TILE(0, c, 4 * step);
+    if (wide) STORE_TILE(1, c + SQUARE, 4 * step);
+    if (tall) STORE_TILE(2, c + SQUARE * step, 4 * step);
+    if (tall && wide) STORE_TILE(3, c + SQUARE * step + SQUARE, 4 * step);
+    order_memory();
 }
 
 static void multiply_on_amx(const TileProduct *p) {
-    Prefetches ahead = prefetches_of(p->ahead, 2 * p->ahead->pairs);
-    bool streams = p->rows <= STEP_LINES;
-    __asm__ volatile("" ::: "memory"); /* gcc does not know that the tiles' instructions read and write it */
+    Waiting waiting;
+    waiting.done = waiting.rows = 0;
+    if (p->results && p->columns <= SQUARE) memset(waiting.sums, 0, sizeof waiting.sums); /* no subnormal leftovers */
+    bool right_is_cached = packed_steps(p->columns, p->depth) <= CACHED_STEPS / 2;
+    order_memory();
     for (Size row = 0; row < p->rows; row += STEP_LINES) {
         for (Size column = 0; column < p->columns; column += STEP_LINES) {
             bool tall = row + SQUARE < p->rows, wide = column + SQUARE < p->columns;
-            if (tall && wide) {
-                amx_tile(p, row, column, true, true, streams, &ahead);
+            if (!tall || !wide || right_is_cached) {
+                amx_tile(p, row, column, tall, wide, STREAM_NONE, &waiting);
+            } else if (steps_in(p->depth) <= CACHED_STEPS) {
+                amx_tile(p, row, column, true, true, STREAM_RIGHT, &waiting);
             } else {
-                amx_tile(p, row, column, tall, wide, false, &ahead);
+                amx_tile(p, row, column, true, true, STREAM_BOTH, &waiting);
             }
         }
     }
-    __asm__ volatile("" ::: "memory");
-    p->ahead->next = ahead.line - p->ahead->lines;
+    if (waiting.done < waiting.rows) finish(p->results, &waiting, STEP_LINES);
 }
 
 #if defined(TARGET) && defined(__clang__)
@@ -275,8 +367,8 @@ PRAGMA(GCC pop_options)
 static void nothing(void) {}
 
 /* Processors with AMX have a second-level cache of 2 MiB, and Zen 4 and 5 one of 1 MiB. */
-const Tiles AMX_TILES = {"amx", 256 << 10, pack, multiply_on_amx, begin_amx, end_amx};
-const Tiles VECTOR_TILES = {"avx512_bf16", 128 << 10, pack, multiply_on_vectors, nothing, nothing};
+const Tiles AMX_TILES = {"amx", 320 << 10, 1536, true, pack, multiply_on_amx, begin_amx, end_amx};
+const Tiles VECTOR_TILES = {"avx512_bf16", 128 << 10, 768, false, pack, multiply_on_vectors, nothing, nothing};
 
 #ifndef PLAIN_INSTRUCTIONS
 

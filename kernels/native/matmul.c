@@ -24,9 +24,9 @@ enum {
     SMALL_RESULT = 1 << 15,     /* elements; for a smaller one, threads also share the depth */
     SMALL_FACTORS = 1 << 14,    /* elements of both, up to which prefetching costs more than it saves */
     MOST_PARTS = 16,
-    TILES_DEPTH = 768,   /* of a block for tiles: a group of a fills the first-level cache */
-    TILES_COLUMNS = 128, /* whose sums are finished at a time */
-    SUMMED_ROWS = 1024,  /* of a block whose sums wait in the scratch for the next block of the depth */
+    TILES_DEPTH = 1536,          /* of a block for any tiles, at most */
+    TILES_ROWS = 4 * STEP_LINES, /* of a group, at most */
+    SUMMED_ROWS = 1024,          /* of a block whose sums wait in the scratch for the next block of the depth */
     WIDE_STEP = MOST_DEPTH + CACHE_LINE / sizeof(float), /* between widened rows of a, for different cache sets */
 };
 
@@ -95,7 +95,8 @@ typedef struct {
     Size block_rows, block_depth, block_columns, part_depth;
     Size row_blocks, column_blocks, parts, tasks;
     bool packs_a;
-    const Tiles *tiles; /* or NULL */
+    const Tiles *tiles;   /* or NULL */
+    PackedStep *packed_a; /* all of it, if it is packed beforehand: stack x blocks of the depth x groups x steps */
     Size group_rows;
     Size sums_step, sums_rows; /* of the sums in the scratch; 0 if they are in `out` or `partial` */
     float *partial;            /* stack x parts x part_rows x part_columns, if the depth is shared */
@@ -108,11 +109,12 @@ typedef struct {
     Ahead ahead;
     float *bias, *sums; /* behind the panels */
     Size *columns;      /* their offsets in b, for tiles */
-    _Alignas(CACHE_LINE) float strips[GROUP_ROWS * MOST_DEPTH];
+    union {
+        _Alignas(CACHE_LINE) float strips[GROUP_ROWS * MOST_DEPTH];
+        PackedStep steps[TILES_DEPTH / STEP_DEPTH];
+    };
     _Alignas(CACHE_LINE) float panels[];
 } ProductScratch;
-
-_Static_assert(STEP_LINES *TILES_DEPTH <= 2 * GROUP_ROWS * MOST_DEPTH, "the strips hold a group for tiles, too");
 
 /* A block of the result, and a block of the depth. */
 typedef struct {
@@ -148,12 +150,10 @@ static Block next_block(const Product *p, Block block) {
 /* Look ahead to some runs of `length` numbers of an array, whose offsets count from its number `base`. */
 static void look_at_runs(Ahead *ahead, const Argument *array, Size base, const Axes *runs, Size first, Size count,
                          Size length) {
-    Size offsets[TILES_DEPTH];
-    count = smaller(count, TILES_DEPTH);
-    if (runs->count == 1 && runs->strides[0] == length) {
-        look_ahead(ahead, array, base + first * length, count * length);
-        return;
-    }
+    Size offsets[MOST_DEPTH];
+    if (runs->count == 1) look_at_rows(ahead, array, base + first * runs->strides[0], length, runs->strides[0], count);
+    if (runs->count == 1 || ahead->in_stripes) return;
+    count = smaller(count, MOST_DEPTH);
     list_offsets(runs, first, count, offsets);
     for (Size i = 0; i < count; i++) look_ahead(ahead, array, base + offsets[i], length);
 }
@@ -184,6 +184,13 @@ static float *sums_of_row(const Product *p, const Block *block, Size row, float 
     return p->depth > p->block_depth ? in_scratch + (row - block->first_row) * *step : in_scratch;
 }
 
+/* Return where some rows of an a that is packed beforehand begin, in the block of the depth that begins at `k`. */
+static PackedStep *packed_rows(const Product *p, Size stack, Size k, Size row) {
+    Size block = stack * divide_up(p->depth, p->block_depth) + k / p->block_depth;
+    return p->packed_a + block * packed_steps(p->rows, p->block_depth) +
+           packed_steps(row, smaller(p->block_depth, p->depth - k));
+}
+
 /* List what a group of rows writes outside the cache: its results, or for tiles the next group's sums. */
 static void look_at_results(const Product *p, const Block *block, Size row, Size rows, ProductScratch *scratch) {
     const Argument *out = &p->given->out, *slope = &p->given->slope;
@@ -195,10 +202,10 @@ static void look_at_results(const Product *p, const Block *block, Size row, Size
         first = block->stack * p->rows * p->columns + block->column;
         if (slope->data) look_at_runs(ahead, slope, first, &of_slope, row, rows, block->columns);
     }
-    if (p->tiles && p->sums_rows > p->group_rows && row + rows < block->end_row) {
+    if (p->tiles && p->sums_rows && row + rows < block->end_row) {
         Size step;
-        const float *later = sums_of_row(p, block, row + rows, scratch->sums, &step);
-        look_at_bytes(ahead, later, rows * step * sizeof(float));
+        Argument later = {.floats = sums_of_row(p, block, row + rows, scratch->sums, &step), .type = FLOAT32};
+        look_at_rows(ahead, &later, 0, step, step, rows);
     }
 }
 
@@ -207,18 +214,21 @@ static void look_at_results(const Product *p, const Block *block, Size row, Size
 static void plan_ahead(const Product *p, const Block *block, const Block *next, Size row, ProductScratch *scratch) {
     const Argument *a = &p->given->a, *b = &p->given->b;
     Ahead *ahead = &scratch->ahead;
-    ahead->next = ahead->count = ahead->pairs = 0;
+    clear_ahead(ahead, p->tiles);
     if (a->size + b->size <= SMALL_FACTORS) return;
     Size rows = smaller(p->group_rows, block->end_row - row), left = block->end_row - row;
-    if (p->sums_step) look_at_results(p, block, row, rows, scratch);
+    if (has_own_sums(p)) look_at_results(p, block, row, rows, scratch);
     const Block *of_a = rows < left ? block : next;
     Size first = rows < left ? row + rows : next->first_row, count = smaller(p->group_rows, of_a->end_row - first);
-    if (is_one_run(&p->a_depth)) {
+    if (p->packed_a) {
+        Argument packed = {.data = packed_rows(p, of_a->stack, of_a->k, first), .type = BFLOAT16};
+        look_at_rows(ahead, &packed, 0, packed_steps(count, p->block_depth) * sizeof(PackedStep) / 2, 0, 1);
+    } else if (is_one_run(&p->a_depth)) {
         look_at_runs(ahead, a, of_a->a + of_a->k, &p->a_rows, first, count, of_a->depth);
     } else if (is_one_run(&p->a_rows)) {
         look_at_runs(ahead, a, of_a->a + first, &p->a_depth, of_a->k, of_a->depth, count);
     }
-    Size last_rows = smaller((p->tiles ? 12 : 3) * p->group_rows, block->end_row - block->first_row);
+    Size last_rows = smaller(p->tiles ? 16 * STEP_LINES : 3 * GROUP_ROWS, block->end_row - block->first_row);
     if (left - rows < last_rows) {
         Size runs = p->b_step == 1 ? next->depth : next->columns;
         Size from = runs - runs * smaller(left, last_rows) / last_rows, to = runs - runs * (left - rows) / last_rows;
@@ -230,7 +240,9 @@ static void plan_ahead(const Product *p, const Block *block, const Block *next, 
         }
     }
     Size tiles = divide_up(rows, TILE_ROWS) * divide_up(block->columns, TILE_COLUMNS);
-    ahead->pairs = divide_up(ahead->count, 2 * (p->tiles ? packed_steps(block->columns, block->depth) : tiles));
+    ahead->pairs =
+        divide_up(ahead->count,
+                  2 * (p->tiles ? packed_steps(block->columns, block->depth) * divide_up(rows, STEP_LINES) : tiles));
 }
 
 /* Return the size of equal blocks, a multiple of `unit`, for so many of them. */
@@ -332,26 +344,66 @@ static void multiply_group(const Product *p, const Block *block, Size row, Produ
     }
 }
 
-/* Do the same on the tiles of bfloat16. */
+/* Return `count` rows of a block of a as the tiles read them: where they are, if that is as fast, or else packed. */
+static Packed left_factor(const Product *p, const Block *block, Size row, Size count, ProductScratch *scratch) {
+    if (p->packed_a) return (Packed){packed_rows(p, block->stack, block->k, row), steps_in(block->depth)};
+    uint16_t *a = p->given->a.halves + block->a;
+    if (p->tiles->reads_rows && p->a_rows.count == 1 && is_one_run(&p->a_depth)) {
+        uint16_t *first = a + row * p->a_rows.strides[0] + block->k;
+        Size row_step = p->a_rows.strides[0] * sizeof *a;
+        bool is_aligned = row_step && ((uintptr_t)first | row_step) % CACHE_LINE == 0;
+        if (is_aligned && count % SQUARE == 0 && block->depth % STEP_DEPTH == 0)
+            return (Packed){(PackedStep *)first, 0, row_step};
+    }
+    Size rows[TILES_ROWS];
+    list_offsets(&p->a_rows, row, count, rows);
+    return p->tiles->pack(&(Lines){a, BFLOAT16, count, block->depth, rows, scratch->a_offsets}, false, scratch->steps);
+}
+
+/* Run a group of rows along the packed block of b, on the tiles of bfloat16. */
 static void multiply_group_on_tiles(const Product *p, const Block *block, Size row, ProductScratch *scratch) {
-    Size a_rows[STEP_LINES], count = smaller(STEP_LINES, block->end_row - row);
-    list_offsets(&p->a_rows, row, count, a_rows);
-    Lines a = {p->given->a.halves + block->a, BFLOAT16, count, block->depth, a_rows, scratch->a_offsets};
-    TileProduct product = {.left = p->tiles->pack(&a, false, (PackedStep *)scratch->strips),
+    const Matmul *given = p->given;
+    Size offsets[TILES_ROWS], count = smaller(p->group_rows, block->end_row - row);
+    Argument out = {.data = number_at(&given->out, block->stack * given->out.strides[0] + block->column),
+                    .type = given->out.type};
+    list_offsets(&p->out_rows, row, count, offsets);
+    Results results = {.out = &out,
+                       .slope = &given->slope,
+                       .offsets = offsets,
+                       .slope_start = (block->stack * p->rows + row) * p->columns + block->column,
+                       .slope_step = p->columns,
+                       .bias = scratch->bias,
+                       .activation = given->activation.integer,
+                       .add = given->add.integer};
+    TileProduct product = {.left = left_factor(p, block, row, count, scratch),
+                           .right = {(PackedStep *)scratch->panels, steps_in(block->depth)},
                            .rows = count,
                            .depth = block->depth,
+                           .columns = block->columns,
                            .add = block->k > block->first_k,
-                           .ahead = &scratch->ahead};
-    float *sums = sums_of_row(p, block, row, scratch->sums, &product.c_step);
-    for (Size column = 0; column < block->columns; column += TILES_COLUMNS) {
-        PackedStep *b = (PackedStep *)scratch->panels + packed_steps(column, block->depth);
-        product.right = (Packed){b, steps_in(block->depth)};
-        product.columns = smaller(TILES_COLUMNS, block->columns - column);
-        product.c = p->depth > p->block_depth ? sums + column : sums;
-        p->tiles->multiply(&product);
-        if (ends_sums(p, block))
-            finish_rows(p, block, row, count, column, product.columns, product.c, product.c_step, scratch->bias);
-    }
+                           .ahead = &scratch->ahead,
+                           .results = ends_sums(p, block) ? &results : NULL};
+    product.c = sums_of_row(p, block, row, scratch->sums, &product.c_step);
+    p->tiles->multiply(&product);
+}
+
+/* A transposed a is dear to pack. If several blocks of columns need it, tasks of PACKED_ROWS rows do that once. */
+enum { PACKED_ROWS = 8 * STEP_LINES };
+
+static void pack_a_work(const void *job, Size task, Size stop, void *scratch) {
+    const Product *p = job;
+    Size down = divide_up(p->rows, PACKED_ROWS), blocks = divide_up(p->depth, p->block_depth);
+    Size row = task % down * PACKED_ROWS, k = task / down % blocks * p->block_depth, stack = task / down / blocks;
+    Size rows[PACKED_ROWS], offsets[TILES_DEPTH];
+    Lines lines = {p->given->a.halves + stack * p->given->a.strides[0],
+                   BFLOAT16,
+                   smaller(PACKED_ROWS, p->rows - row),
+                   smaller(p->block_depth, p->depth - k),
+                   rows,
+                   offsets};
+    list_offsets(&p->a_rows, row, lines.lines, rows);
+    list_offsets(&p->a_depth, k, lines.depth, offsets);
+    p->tiles->pack(&lines, false, packed_rows(p, stack, k, row));
 }
 
 static void pack_block_of_b(const Product *p, const Block *block, ProductScratch *scratch) {
@@ -380,6 +432,7 @@ static void prepare_scratch(const Product *p, const Block *block, ProductScratch
     scratch->bias = bias->data ? scratch->panels + floats_of_panels(p) : NULL;
     scratch->sums = scratch->panels + floats_of_panels(p) + p->block_columns;
     scratch->columns = (Size *)(scratch->sums + p->sums_rows * p->sums_step);
+    if (bias->data) memset(scratch->bias, 0, p->block_columns * sizeof(float));
     FOR_VECTORS(j, n, bias->data ? block->columns : 0, {
         Size at = block->stack * p->columns + block->column + j;
         store(scratch->bias + j, load_as(bias->type == BFLOAT16, bias->data, at, n), LANES);
@@ -434,7 +487,7 @@ static void add_parts_work(const void *job, Size start, Size stop, void *scratch
 
 /* Cut the depth into blocks, and into parts that threads share. */
 static void cut_depth(Product *p, Size stacks) {
-    Size deepest = p->tiles ? TILES_DEPTH : p->rows < FEW_ROWS ? 160 : is_transposed(p) ? 256 : MOST_DEPTH;
+    Size deepest = p->tiles ? p->tiles->deepest : p->rows < FEW_ROWS ? 160 : is_transposed(p) ? 256 : MOST_DEPTH;
     p->block_depth = block_size(p->depth, divide_up(p->depth, deepest), p->tiles ? STEP_DEPTH : 4);
     Size depth_blocks = divide_up(p->depth, p->block_depth), result = stacks * p->rows * p->columns;
     bool shares_depth = result <= SMALL_RESULT && p->given->activation.integer == IDENTITY && depth_blocks >= 4;
@@ -467,11 +520,11 @@ static void cut_result(Product *p, Size stacks) {
     p->column_blocks = divide_up(p->columns, p->block_columns);
     p->row_blocks = divide_up(p->rows, p->block_rows);
     p->tasks = stacks * p->parts * p->row_blocks * p->column_blocks;
-    p->group_rows = p->tiles ? STEP_LINES : GROUP_ROWS;
-    if (in_scratch) {
-        Size columns = p->tiles && !keeps_sums ? smaller(TILES_COLUMNS, p->block_columns) : p->block_columns;
+    Size narrow_groups = smaller(TILES_ROWS / STEP_LINES, 16 / packed_steps(p->block_columns, p->block_depth));
+    p->group_rows = p->tiles ? larger(narrow_groups, 1) * STEP_LINES : GROUP_ROWS;
+    if (p->tiles ? keeps_sums : in_scratch) {
         p->sums_rows = keeps_sums ? p->block_rows : row_unit;
-        p->sums_step = columns + CACHE_LINE / sizeof(float);
+        p->sums_step = p->block_columns + CACHE_LINE / sizeof(float);
     }
     bool in_fours = p->a_depth.count == 1 || p->a_depth.shape[p->a_depth.count - 1] % 4 == 0;
     /* Else packing costs more than it saves. */
@@ -516,13 +569,19 @@ static const char *matmul(const void *arguments) {
     if (p.given->a.type == BFLOAT16 && p.given->b.type == BFLOAT16) p.tiles = (const Tiles *)p.given->tiles.integer;
     cut_depth(&p, stacks);
     cut_result(&p, stacks);
-    if (p.parts == 1) return run_tasks(product_work, &p, p.tasks, 1, product_scratch_bytes(&p));
-    char *memory = malloc(stacks * p.parts * p.part_rows * p.part_columns * sizeof(float) + CACHE_LINE);
-    if (!memory) return OUT_OF_MEMORY;
-    p.partial = aligned(memory);
+    Size blocks_of_a =
+        p.tiles && is_transposed(&p) && p.column_blocks > 1 ? stacks * divide_up(p.depth, p.block_depth) : 0;
+    Size steps = blocks_of_a * packed_steps(p.rows, p.block_depth);
+    Size floats = p.parts > 1 ? stacks * p.parts * p.part_rows * p.part_columns : 0;
+    char *memory = NULL;
+    if (steps + floats && !(memory = malloc(steps * sizeof(PackedStep) + floats * sizeof(float) + CACHE_LINE)))
+        return OUT_OF_MEMORY;
+    if (steps) p.packed_a = aligned(memory);
+    if (floats) p.partial = (float *)((PackedStep *)aligned(memory) + steps);
+    run_tasks(pack_a_work, &p, blocks_of_a * divide_up(p.rows, PACKED_ROWS), 1, 0);
     fault = run_tasks(product_work, &p, p.tasks, 1, product_scratch_bytes(&p));
     Size grain = grain_of(p.parts * p.columns);
-    if (!fault) fault = run_tasks(add_parts_work, &p, stacks * p.rows, grain, p.columns * sizeof(float));
+    if (floats && !fault) fault = run_tasks(add_parts_work, &p, stacks * p.rows, grain, p.columns * sizeof(float));
     free(memory);
     return fault;
 }

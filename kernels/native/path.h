@@ -26,6 +26,8 @@ PRAGMA(GCC target(TARGET))
 #include "vector.h"
 #include "tile.h"
 
+#include "activations.h"
+
 #include "cast.c"
 #include "packing.c"
 #include "pieces.c"
