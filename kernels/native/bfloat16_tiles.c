@@ -284,8 +284,8 @@ static void end_amx(void) { RELEASE_TILES(); }
 /* gcc does not know that the tiles' instructions read and write memory. */
 INLINE void order_memory(void) { __asm__ volatile("" ::: "memory"); }
 
-/* A factor that is streamed leaves the first-level cache to the other. */
-enum { STREAM_NONE, STREAM_RIGHT, STREAM_BOTH, CACHED_STEPS = 16 };
+/* A right factor of more steps than these is streamed, which leaves the first-level cache to the left one. */
+enum { CACHED_STEPS = 8 };
 
 #define FETCH_TILE(tile, streams, from, stride)                                                                        \
     do {                                                                                                               \
@@ -295,7 +295,8 @@ enum { STREAM_NONE, STREAM_RIGHT, STREAM_BOTH, CACHED_STEPS = 16 };
 
 /* `tall` and `wide` say whether there is a second square of rows, and of columns. While the tiles multiply, the vector
    units finish the sums that are `waiting` from the call before. */
-INLINE void amx_tile(const TileProduct *p, Size row, Size column, bool tall, bool wide, int streams, Waiting *waiting) {
+INLINE void amx_tile(const TileProduct *p, Size row, Size column, bool tall, bool wide, bool streams,
+                     Waiting *waiting) {
     Size steps = steps_in(p->depth), row_step = p->left.row_step, lines = 2 * p->ahead->pairs;
     const char *a = (const char *)p->left.first +
                     (row_step ? row * row_step : row / STEP_LINES * p->left.steps * (Size)sizeof(PackedStep));
@@ -312,12 +313,12 @@ INLINE void amx_tile(const TileProduct *p, Size row, Size column, bool tall, boo
     if (p->add && tall) LOAD_TILE(2, c + SQUARE * step, 4 * step);
     if (p->add && tall && wide) LOAD_TILE(3, c + SQUARE * step + SQUARE, 4 * step);
     for (; b < end; a += a_step, b++) {
-        FETCH_TILE(4, streams == STREAM_BOTH, a, a_stride);
+        LOAD_TILE(4, a, a_stride);
         FETCH_TILE(6, streams, b->squares[0], CACHE_LINE);
         MULTIPLY_TILES(0, 4, 6);
         if (wide) FETCH_TILE(7, streams, b->squares[1], CACHE_LINE);
         if (wide) MULTIPLY_TILES(1, 4, 7);
-        if (tall) FETCH_TILE(5, streams == STREAM_BOTH, a + SQUARE * a_stride, a_stride);
+        if (tall) LOAD_TILE(5, a + SQUARE * a_stride, a_stride);
         if (tall) MULTIPLY_TILES(2, 5, 6);
         if (tall && wide) MULTIPLY_TILES(3, 5, 7);
         prefetch_stripes(p->ahead, lines);
@@ -341,17 +342,15 @@ static void multiply_on_amx(const TileProduct *p) {
     Waiting waiting;
     waiting.done = waiting.rows = 0;
     if (p->results && p->columns <= SQUARE) memset(waiting.sums, 0, sizeof waiting.sums); /* no subnormal leftovers */
-    bool right_is_cached = packed_steps(p->columns, p->depth) <= CACHED_STEPS / 2;
+    bool right_is_cached = packed_steps(p->columns, p->depth) <= CACHED_STEPS;
     order_memory();
     for (Size row = 0; row < p->rows; row += STEP_LINES) {
         for (Size column = 0; column < p->columns; column += STEP_LINES) {
             bool tall = row + SQUARE < p->rows, wide = column + SQUARE < p->columns;
             if (!tall || !wide || right_is_cached) {
-                amx_tile(p, row, column, tall, wide, STREAM_NONE, &waiting);
-            } else if (steps_in(p->depth) <= CACHED_STEPS) {
-                amx_tile(p, row, column, true, true, STREAM_RIGHT, &waiting);
+                amx_tile(p, row, column, tall, wide, false, &waiting);
             } else {
-                amx_tile(p, row, column, true, true, STREAM_BOTH, &waiting);
+                amx_tile(p, row, column, true, true, true, &waiting);
             }
         }
     }
@@ -367,8 +366,8 @@ PRAGMA(GCC pop_options)
 static void nothing(void) {}
 
 /* Processors with AMX have a second-level cache of 2 MiB, and Zen 4 and 5 one of 1 MiB. */
-const Tiles AMX_TILES = {"amx", 320 << 10, 1536, true, pack, multiply_on_amx, begin_amx, end_amx};
-const Tiles VECTOR_TILES = {"avx512_bf16", 128 << 10, 768, false, pack, multiply_on_vectors, nothing, nothing};
+const Tiles AMX_TILES = {"amx", 320 << 10, 1536, true, false, pack, multiply_on_amx, begin_amx, end_amx};
+const Tiles VECTOR_TILES = {"avx512_bf16", 128 << 10, 768, false, true, pack, multiply_on_vectors, nothing, nothing};
 
 #ifndef PLAIN_INSTRUCTIONS
 

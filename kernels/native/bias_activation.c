@@ -1,22 +1,30 @@
 /* An activation of x + bias, and the gradient through it. Defined in mpitrain/ops/bias_activation.py. */
 
-INLINE void activate_by(int activation, const float *x, const float *bias, float *y, float *slopes, Size count) {
+INLINE void activate_by(int activation, bool half, const void *x, const float *bias, void *y, void *slopes,
+                        Size count) {
     FOR_VECTORS(i, n, count, {
-        Vector z = load(x + i, n), slope = {0};
-        store(y + i, activation_of(bias ? z + load(bias + i, n) : z, activation, &slope), n);
-        if (slopes) store(slopes + i, slope, n);
+        Vector z = load_as(half, x, i, n), slope = {0};
+        store_as(half, y, i, activation_of(bias ? z + load(bias + i, n) : z, activation, &slope), n);
+        if (slopes) store_as(half, slopes, i, slope, n);
     });
 }
 
 /* y = f(x + bias) for one row. `bias` and `slopes` may be NULL, and y may be x. */
 static void activate(int activation, const float *x, const float *bias, float *y, float *slopes, Size count) {
-    if (activation == IDENTITY) activate_by(IDENTITY, x, bias, y, NULL, count);
-    if (activation == RELU) activate_by(RELU, x, bias, y, NULL, count);
-    if (activation == GELU) activate_by(GELU, x, bias, y, slopes, count);
-    if (activation == SILU) activate_by(SILU, x, bias, y, slopes, count);
-    if (activation == TANH) activate_by(TANH, x, bias, y, NULL, count);
-    if (activation == SIGMOID) activate_by(SIGMOID, x, bias, y, NULL, count);
-    if (activation == GELU_EXACT) activate_by(GELU_EXACT, x, bias, y, slopes, count);
+    if (activation == IDENTITY) activate_by(IDENTITY, false, x, bias, y, NULL, count);
+    if (activation == RELU) activate_by(RELU, false, x, bias, y, NULL, count);
+    if (activation == GELU) activate_by(GELU, false, x, bias, y, slopes, count);
+    if (activation == SILU) activate_by(SILU, false, x, bias, y, slopes, count);
+    if (activation == TANH) activate_by(TANH, false, x, bias, y, NULL, count);
+    if (activation == SIGMOID) activate_by(SIGMOID, false, x, bias, y, NULL, count);
+    if (activation == GELU_EXACT) activate_by(GELU_EXACT, false, x, bias, y, slopes, count);
+}
+
+/* Do the same for bfloat16. Beside the arithmetic of all but ReLU, a choice for each vector costs little. */
+static void activate_bfloat16(int activation, const uint16_t *x, const float *bias, uint16_t *y, uint16_t *slopes,
+                              Size count) {
+    if (activation == RELU) activate_by(RELU, true, x, bias, y, NULL, count);
+    if (activation != RELU) activate_by(activation, true, x, bias, y, has_slope(activation) ? slopes : NULL, count);
 }
 
 static bool is_activation(int64_t number) { return IDENTITY <= number && number <= GELU_EXACT; }
@@ -31,8 +39,13 @@ static void bias_activation_work(const void *job, Size start, Size stop, void *s
     for (Size count; start < stop; start += count) {
         count = smaller(stop - start, width - start % width);
         const float *bias = p->bias.floats ? p->bias.floats + start % width : NULL;
-        float *slope = p->slope.floats ? p->slope.floats + start : NULL;
-        activate(p->activation.integer, p->x.floats + start, bias, p->y.floats + start, slope, count);
+        if (p->x.type == BFLOAT16) {
+            activate_bfloat16(p->activation.integer, p->x.halves + start, bias, p->y.halves + start,
+                              p->slope.halves ? p->slope.halves + start : NULL, count);
+        } else {
+            activate(p->activation.integer, p->x.floats + start, bias, p->y.floats + start,
+                     p->slope.floats ? p->slope.floats + start : NULL, count);
+        }
     }
 }
 
@@ -49,25 +62,30 @@ static const Kernel BIAS_ACTIVATION = {"bias_activation",
                                         {"y", FLOATS | CUT | WRITTEN, "rw"},
                                         {"slope", FLOATS | CUT | WRITTEN | OPTIONAL, "rw"},
                                         {"activation", INTEGER}},
-                                       in_pieces};
+                                       in_pieces_unless_bfloat16};
 
 typedef struct {
     Argument kept, dy, dx, activation;
 } ActivationBackward;
 
-static void activation_backward_work(const void *job, Size start, Size stop, void *scratch) {
-    const ActivationBackward *p = job;
-    const float *kept = p->kept.floats + start, *dy = p->dy.floats + start;
-    float *dx = p->dx.floats + start;
+INLINE void multiply_by_slopes(bool half, const ActivationBackward *p, Size start, Size stop) {
+    const void *kept = number_at(&p->kept, start), *dy = number_at(&p->dy, start);
+    void *dx = number_at(&p->dx, start);
     int activation = p->activation.integer;
     FOR_VECTORS(i, n, stop - start, {
-        Vector y = load(kept + i, n), slope = y; /* GELU and SiLU have kept the slope itself */
+        Vector y = load_as(half, kept, i, n), slope = y; /* GELU and SiLU have kept the slope itself */
         if (activation == IDENTITY) slope = splat(1);
         if (activation == TANH) slope = 1.0f - y * y;
         if (activation == SIGMOID) slope = y - y * y;
-        Vector given = load(dy + i, n); /* ReLU chooses: a product with 0 would make NaN of an infinite gradient */
-        store(dx + i, activation == RELU ? where(y <= splat(0), splat(0), given) : given * slope, n);
+        Vector given =
+            load_as(half, dy, i, n); /* ReLU chooses: a product with 0 would make NaN of an infinite gradient */
+        store_as(half, dx, i, activation == RELU ? where(y <= splat(0), splat(0), given) : given * slope, n);
     });
+}
+
+static void activation_backward_work(const void *job, Size start, Size stop, void *scratch) {
+    const ActivationBackward *p = job;
+    BY_TYPE(p->dy, multiply_by_slopes, p, start, stop);
 }
 
 static const char *activation_backward(const void *arguments) {
@@ -82,7 +100,7 @@ static const Kernel ACTIVATION_BACKWARD = {"activation_backward",
                                             {"dy", FLOATS | CUT, "n"},
                                             {"dx", FLOATS | CUT | WRITTEN, "n"},
                                             {"activation", INTEGER}},
-                                           in_pieces};
+                                           in_pieces_unless_bfloat16};
 
 /* out = x where signs > 0, else slope * x: the leaky ReLU of x, or the gradient x through one that has given `signs`.
  */
@@ -126,16 +144,21 @@ typedef struct {
     Argument a, b, out;
 } Add;
 
+INLINE void add_numbers(bool half, const void *a, const void *b, void *out, Size count) {
+    FOR_VECTORS(i, n, count, { store_as(half, out, i, load_as(half, a, i, n) + load_as(half, b, i, n), n); });
+}
+
 static void add_work(const void *job, Size start, Size stop, void *scratch) {
     const Add *p = job;
-    const float *a = p->a.floats + start, *b = p->b.floats + start;
-    float *out = p->out.floats + start;
-    FOR_VECTORS(i, n, stop - start, { store(out + i, load(a + i, n) + load(b + i, n), n); });
+    BY_TYPE(p->out, add_numbers, number_at(&p->a, start), number_at(&p->b, start), number_at(&p->out, start),
+            stop - start);
 }
 
 static const char *add(const void *arguments) {
     return run_tasks(add_work, arguments, ((const Add *)arguments)->out.size, GRAIN, 0);
 }
 
-static const Kernel ADD = {
-    "add", add, {{"a", FLOATS | CUT, "n"}, {"b", FLOATS | CUT, "n"}, {"out", FLOATS | CUT | WRITTEN, "n"}}, in_pieces};
+static const Kernel ADD = {"add",
+                           add,
+                           {{"a", FLOATS | CUT, "n"}, {"b", FLOATS | CUT, "n"}, {"out", FLOATS | CUT | WRITTEN, "n"}},
+                           in_pieces_unless_bfloat16};

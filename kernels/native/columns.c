@@ -36,11 +36,12 @@ typedef struct {
     Argument x, centre, dy, sums;
 } ColumnSums;
 
-INLINE void sum_rows(const float *x, const float *centre, const float *dy, Size rows, Size width, float *sums) {
+INLINE void sum_rows(bool half, const void *x, const float *centre, const void *dy, Size rows, Size width,
+                     float *sums) {
     FOR_VECTORS(j, n, width, {
         Vector first = {0}, second = {0}, middle = centre ? load(centre + j, n) : splat(0);
         for (Size at = j; at < rows * width; at += width) {
-            Vector deviation = load(x + at, n) - middle, factor = dy ? load(dy + at, n) : deviation;
+            Vector deviation = load_as(half, x, at, n) - middle, factor = dy ? load_as(half, dy, at, n) : deviation;
             first += factor;
             second = multiply_add(factor, deviation, second);
         }
@@ -55,35 +56,43 @@ static void repeat_columns(const float *vectors, Size count, Size width, float *
         memcpy(repeated + i * width, vectors + i / LANES * width, width * sizeof(float));
 }
 
-/* Add to the `sums` of the columns. */
-static void add_rows(const float *x, const float *centre, const float *dy, Size rows, Size width, float *sums) {
-    enum { AT_ONCE = 8 }; /* rows that are summed in registers */
+INLINE void add_long_rows(bool half, const char *x, const float *centre, const char *dy, Size row, Size rows,
+                          Size width, float *sums) {
+    Size at_once = width <= 64 && half ? 32 : 8; /* rows that are summed in registers */
+    for (; row < rows; row += at_once) {
+        Size count = smaller(at_once, rows - row), at = row * width * (half ? 2 : 4);
+        if (!centre) {
+            sum_rows(half, x + at, NULL, NULL, count, width, sums);
+        } else if (!dy) {
+            sum_rows(half, x + at, centre, NULL, count, width, sums);
+        } else {
+            sum_rows(half, x + at, centre, dy + at, count, width, sums);
+        }
+    }
+}
+
+/* Add to the `sums` of the columns. x and dy are bfloat16 if `half`. */
+static void add_rows(bool half, const void *x, const float *centre, const void *dy, Size rows, Size width,
+                     float *sums) {
     Size row = 0;
     if (width && width < LANES && rows >= 4 * LANES) {
         float centres[LANES * LANES], wide[2 * LANES * LANES] = {0};
         if (centre) repeat_columns(centre, 1, width, centres);
-        add_rows(x, centre ? centres : NULL, dy, rows / LANES, LANES * width, wide);
+        add_rows(half, x, centre ? centres : NULL, dy, rows / LANES, LANES * width, wide);
         for (Size i = 0; i < (centre ? 2 : 1) * LANES; i++)
             for (Size j = 0; j < width; j++) sums[i / LANES * width + j] += wide[i * width + j];
         row = rows - rows % LANES;
     }
-    for (; row < rows; row += AT_ONCE) {
-        Size count = smaller(AT_ONCE, rows - row), at = row * width;
-        if (!centre) {
-            sum_rows(x + at, NULL, NULL, count, width, sums);
-        } else if (!dy) {
-            sum_rows(x + at, centre, NULL, count, width, sums);
-        } else {
-            sum_rows(x + at, centre, dy + at, count, width, sums);
-        }
-    }
+    half ? add_long_rows(true, x, centre, dy, row, rows, width, sums)
+         : add_long_rows(false, x, centre, dy, row, rows, width, sums);
 }
 
 static void column_sums_work(const void *job, Size start, Size stop, void *scratch) {
     const ColumnSums *p = ((const PartialSums *)job)->given;
     Size width = p->x.shape[1], at = start * width;
-    const float *dy = p->dy.floats ? p->dy.floats + at : NULL;
-    add_rows(p->x.floats + at, p->centre.floats, dy, stop - start, width, part_of(job, start));
+    const void *dy = p->dy.data ? number_at(&p->dy, at) : NULL;
+    add_rows(p->x.type == BFLOAT16, number_at(&p->x, at), p->centre.floats, dy, stop - start, width,
+             part_of(job, start));
 }
 
 static const char *column_sums(const void *arguments) {
@@ -99,35 +108,44 @@ static const Kernel COLUMN_SUMS = {"column_sums",
                                     {"centre", FLOAT32 | OPTIONAL, "w"},
                                     {"dy", FLOATS | CUT | OPTIONAL, "rw"},
                                     {"sums", FLOAT64 | SUMMED_UP | WRITTEN, "sw"}},
-                                   in_pieces};
+                                   in_pieces_unless_bfloat16};
 
 /* out = factors[0] + factors[1] * x, and + factors[2] * dy if there is one. */
 typedef struct {
     Argument x, dy, factors, out;
 } ScaleColumns;
 
-static void scale_rows(const float *x, const float *dy, const float *factors, Size rows, Size width, float *out) {
-    Size at = 0;
+INLINE void scale_long_rows(bool half, const void *x, const void *dy, const float *factors, Size row, Size rows,
+                            Size width, void *out) {
+    for (Size at = row * width; at < rows * width; at += width) {
+        FOR_VECTORS(j, n, width, {
+            Vector sum = load_as(half, x, at + j, n) * load(factors + width + j, n) + load(factors + j, n);
+            if (dy) sum += load_as(half, dy, at + j, n) * load(factors + 2 * width + j, n);
+            store_as(half, out, at + j, sum, n);
+        });
+    }
+}
+
+/* x, dy and out are bfloat16 if `half`. */
+static void scale_rows(bool half, const void *x, const void *dy, const float *factors, Size rows, Size width,
+                       void *out) {
+    Size row = 0;
     if (width && width < LANES && rows >= 4 * LANES) {
         float repeated[3 * LANES * LANES];
         repeat_columns(factors, dy ? 3 : 2, width, repeated);
-        scale_rows(x, dy, repeated, rows / LANES, LANES * width, out);
-        at = (rows - rows % LANES) * width;
+        scale_rows(half, x, dy, repeated, rows / LANES, LANES * width, out);
+        row = rows - rows % LANES;
     }
-    for (; at < rows * width; at += width) {
-        FOR_VECTORS(j, n, width, {
-            Vector sum = load(x + at + j, n) * load(factors + width + j, n) + load(factors + j, n);
-            if (dy) sum += load(dy + at + j, n) * load(factors + 2 * width + j, n);
-            store(out + at + j, sum, n);
-        });
-    }
+    half ? scale_long_rows(true, x, dy, factors, row, rows, width, out)
+         : scale_long_rows(false, x, dy, factors, row, rows, width, out);
 }
 
 static void scale_columns_work(const void *job, Size start, Size stop, void *scratch) {
     const ScaleColumns *p = job;
     Size width = p->x.shape[1], at = start * width;
-    const float *dy = p->dy.floats ? p->dy.floats + at : NULL;
-    scale_rows(p->x.floats + at, dy, p->factors.floats, stop - start, width, p->out.floats + at);
+    const void *dy = p->dy.data ? number_at(&p->dy, at) : NULL;
+    scale_rows(p->x.type == BFLOAT16, number_at(&p->x, at), dy, p->factors.floats, stop - start, width,
+               number_at(&p->out, at));
 }
 
 static const char *scale_columns(const void *arguments) {
@@ -142,4 +160,4 @@ static const Kernel SCALE_COLUMNS = {"scale_columns",
                                       {"dy", FLOATS | CUT | OPTIONAL, "rw"},
                                       {"factors", FLOAT32, "fw"},
                                       {"out", FLOATS | CUT | WRITTEN, "rw"}},
-                                     in_pieces};
+                                     in_pieces_unless_bfloat16};

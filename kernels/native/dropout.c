@@ -111,7 +111,7 @@ INLINE void drop_rows(bool half, const Dropout *p, Size start, Size stop) {
 
 static void dropout_work(const void *job, Size start, Size stop, void *scratch) {
     const Dropout *p = job;
-    p->x.type == BFLOAT16 ? drop_rows(true, p, start, stop) : drop_rows(false, p, start, stop);
+    BY_TYPE(p->x, drop_rows, p, start, stop);
 }
 
 static const char *dropout(const void *arguments) {

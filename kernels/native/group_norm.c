@@ -24,7 +24,7 @@ INLINE void sum_sample(const float *x, const float *centre, const float *dy, Siz
     for (Size first = 0; first < rows; first += IN_FLOAT32) {
         memset(sums, 0, 2 * width * sizeof(float));
         Size at = first * width;
-        add_rows(x + at, centre, dy ? dy + at : NULL, smaller(IN_FLOAT32, rows - first), width, sums);
+        add_rows(false, x + at, centre, dy ? dy + at : NULL, smaller(IN_FLOAT32, rows - first), width, sums);
         for (Size j = 0; j < 2 * width; j++) totals[j] += sums[j];
     }
 }
@@ -39,7 +39,7 @@ static void group_norm_work(const void *job, Size start, Size stop, void *scratc
         double *means = p->moments.doubles + sample * 2 * width, *scales = means + width;
         float *shifts = own.factors + 2 * width; /* the mean of a few rows: squares of the rest do not cancel */
         memset(shifts, 0, width * sizeof(float));
-        add_rows(x, NULL, NULL, few, width, shifts);
+        add_rows(false, x, NULL, NULL, few, width, shifts);
         for (Size j = 0; j < width; j++) shifts[j] /= few;
         sum_sample(x, shifts, NULL, rows, width, own.sums, own.totals);
         for (Size first = 0; first < width; first += size) {
@@ -58,7 +58,7 @@ static void group_norm_work(const void *job, Size start, Size stop, void *scratc
             own.factors[j] = p->bias.floats[j] - means[j] * factor;
             own.factors[width + j] = factor;
         }
-        scale_rows(x, NULL, own.factors, rows, width, p->out.floats + sample * rows * width);
+        scale_rows(false, x, NULL, own.factors, rows, width, p->out.floats + sample * rows * width);
     }
 }
 
@@ -91,7 +91,7 @@ static void group_norm_backward_work(const void *job, Size start, Size stop, voi
             for (Size j = first; j < first + size; j++)
                 factors[j] = constant, factors[width + j] = by_x, factors[2 * width + j] = gain[j] * scale;
         }
-        scale_rows(p->x.floats + at, p->dy.floats + at, factors, rows, width, p->out.floats + at);
+        scale_rows(false, p->x.floats + at, p->dy.floats + at, factors, rows, width, p->out.floats + at);
     }
 }
 

@@ -4,28 +4,33 @@ typedef struct {
     Argument x, gain, bias, y, mean, rstd, eps;
 } LayerNorm;
 
-static void layer_norm_work(const void *job, Size start, Size stop, void *scratch) {
-    const LayerNorm *p = job;
+INLINE void normalise_rows(bool half, const LayerNorm *p, Size start, Size stop) {
     Size width = p->gain.size;
     const float *gain = p->gain.floats, *bias = p->bias.floats;
     for (Size row = start; row < stop; row++) {
-        const float *x = p->x.floats + row * width;
-        float *y = p->y.floats + row * width, mean = 0;
+        const void *x = number_at(&p->x, row * width);
+        void *y = number_at(&p->y, row * width);
+        float mean = 0;
         Vector sum = {0}, squares = {0};
         if (p->mean.floats) {
-            FOR_VECTORS(j, n, width, { sum += load(x + j, n); });
+            FOR_VECTORS(j, n, width, { sum += load_as(half, x, j, n); });
             mean = p->mean.floats[row] = sum_of_lanes(sum) / width;
         }
         FOR_VECTORS(j, n, width, {
-            Vector deviation = first_lanes(load(x + j, n) - mean, n, 0);
+            Vector deviation = first_lanes(load_as(half, x, j, n) - mean, n, 0);
             squares += deviation * deviation;
         });
         float rstd = p->rstd.floats[row] = 1 / sqrtf(sum_of_lanes(squares) / width + (float)p->eps.number);
         FOR_VECTORS(j, n, width, {
-            Vector normal = (load(x + j, n) - mean) * rstd;
-            store(y + j, multiply_add(normal, load(gain + j, n), bias ? load(bias + j, n) : splat(0)), n);
+            Vector normal = (load_as(half, x, j, n) - mean) * rstd;
+            store_as(half, y, j, multiply_add(normal, load(gain + j, n), bias ? load(bias + j, n) : splat(0)), n);
         });
     }
+}
+
+static void layer_norm_work(const void *job, Size start, Size stop, void *scratch) {
+    const LayerNorm *p = job;
+    BY_TYPE(p->x, normalise_rows, p, start, stop);
 }
 
 static const char *layer_norm(const void *arguments) {
@@ -42,23 +47,22 @@ static const Kernel LAYER_NORM = {"layer_norm",
                                    {"mean", FLOAT32 | CUT | WRITTEN | OPTIONAL, "r"},
                                    {"rstd", FLOAT32 | CUT | WRITTEN, "r"},
                                    {"eps", NUMBER}},
-                                  in_pieces};
+                                  in_pieces_unless_bfloat16};
 
 typedef struct {
     Argument x, mean, rstd, gain, dy, dx, sums; /* sums: the gradients of gain and bias */
 } LayerNormBackward;
 
-static void layer_norm_backward_work(const void *job, Size start, Size stop, void *scratch) {
-    const LayerNormBackward *p = ((const PartialSums *)job)->given;
+INLINE void normalise_rows_back(bool half, const LayerNormBackward *p, Size start, Size stop, float *dgain) {
     Size width = p->gain.size;
     const float *gain = p->gain.floats;
-    float *dgain = part_of(job, start), *dbias = dgain + width;
+    float *dbias = dgain + width;
     for (Size row = start; row < stop; row++) {
-        const float *x = p->x.floats + row * width, *dy = p->dy.floats + row * width;
+        const void *x = number_at(&p->x, row * width), *dy = number_at(&p->dy, row * width);
         float mean = p->mean.floats ? p->mean.floats[row] : 0, rstd = p->rstd.floats[row];
         Vector sum = {0}, products = {0};
         FOR_VECTORS(j, n, width, {
-            Vector normal = first_lanes((load(x + j, n) - mean) * rstd, n, 0), slope = load(dy + j, n);
+            Vector normal = first_lanes((load_as(half, x, j, n) - mean) * rstd, n, 0), slope = load_as(half, dy, j, n);
             store(dgain + j, multiply_add(slope, normal, load(dgain + j, n)), n);
             store(dbias + j, load(dbias + j, n) + slope, n);
             slope *= load(gain + j, n);
@@ -66,13 +70,18 @@ static void layer_norm_backward_work(const void *job, Size start, Size stop, voi
             products += slope * normal;
         });
         if (!p->dx.floats) continue;
-        float *dx = p->dx.floats + row * width;
+        void *dx = number_at(&p->dx, row * width);
         float shift = p->mean.floats ? sum_of_lanes(sum) / width : 0, share = sum_of_lanes(products) / width;
         FOR_VECTORS(j, n, width, {
-            Vector normal = (load(x + j, n) - mean) * rstd;
-            store(dx + j, (load(dy + j, n) * load(gain + j, n) - shift - normal * share) * rstd, n);
+            Vector normal = (load_as(half, x, j, n) - mean) * rstd;
+            store_as(half, dx, j, (load_as(half, dy, j, n) * load(gain + j, n) - shift - normal * share) * rstd, n);
         });
     }
+}
+
+static void layer_norm_backward_work(const void *job, Size start, Size stop, void *scratch) {
+    const LayerNormBackward *p = ((const PartialSums *)job)->given;
+    BY_TYPE(p->x, normalise_rows_back, p, start, stop, part_of(job, start));
 }
 
 static const char *layer_norm_backward(const void *arguments) {
@@ -91,4 +100,4 @@ static const Kernel LAYER_NORM_BACKWARD = {"layer_norm_backward",
                                             {"dy", FLOATS | CUT, "rw"},
                                             {"dx", FLOATS | CUT | WRITTEN | OPTIONAL, "rw"},
                                             {"sums", FLOAT64 | SUMMED_UP | WRITTEN, "sw"}},
-                                           in_pieces};
+                                           in_pieces_unless_bfloat16};

@@ -229,7 +229,7 @@ static void plan_ahead(const Product *p, const Block *block, const Block *next, 
         look_at_runs(ahead, a, of_a->a + first, &p->a_depth, of_a->k, of_a->depth, count);
     }
     Size last_rows = smaller(p->tiles ? 16 * STEP_LINES : 3 * GROUP_ROWS, block->end_row - block->first_row);
-    if (left - rows < last_rows) {
+    if (left - rows < last_rows && (!p->tiles || p->tiles->looks_far)) {
         Size runs = p->b_step == 1 ? next->depth : next->columns;
         Size from = runs - runs * smaller(left, last_rows) / last_rows, to = runs - runs * (left - rows) / last_rows;
         Axes columns = {1, {p->columns}, {p->b_step}, p->columns};

@@ -23,7 +23,7 @@ INLINE void dot_rows(bool half, const Matvec *p, Size start, Size stop) {
 
 static void row_dots_work(const void *job, Size start, Size stop, void *scratch) {
     const Matvec *p = job;
-    p->matrix.type == BFLOAT16 ? dot_rows(true, p, start, stop) : dot_rows(false, p, start, stop);
+    BY_TYPE(p->matrix, dot_rows, p, start, stop);
 }
 
 static const char *row_dots(const void *arguments) {

@@ -25,9 +25,11 @@ typedef struct {
 static void sum_of_squares_work(const void *job, Size start, Size stop, void *scratch) {
     const SumOfSquares *p = job;
     double sums[NORM_COLUMNS] = {0};
-    float buffer[PIECE];
-    for (Size at = start; at < stop; at += PIECE) {
-        Size count = smaller(PIECE, stop - at);
+    float buffer[NORM_COLUMNS];
+    bool half = p->vector.type & HALVES;
+    for (Size at = start, count; at < stop; at += count) {
+        count = smaller(half ? NORM_COLUMNS : PIECE, stop - at);
+        for (int j = 0; half && j < NORM_COLUMNS / 2; j += 16) prefetch_beyond(number_at(&p->vector, at), 512 + j);
         add_squares(widen(&p->vector, at, count, buffer), count, sums);
     }
     p->sums.doubles[start / NORM_TILE] = fold_columns(sums);

@@ -20,7 +20,10 @@ typedef struct {
 /* Up to PIECE elements of all vectors. */
 typedef struct {
     float *values, *first, *second;
-    const float *gradients, *numbers;
+    const void *gradients; /* float32, or bfloat16 if `half` */
+    bool half;
+    uint16_t *copy; /* of the values in bfloat16, or NULL */
+    const float *numbers;
     float scale;
     Size count;
     double (*squares)[NORM_COLUMNS];
@@ -44,9 +47,11 @@ static void step_work(const void *job, Size start, Size stop, void *scratch) {
                        .count = smaller(PIECE, stop - at),
                        .squares = squares};
         piece.second = p->second.floats ? p->second.floats + at : NULL;
-        piece.gradients = widen(&p->gradients, at, piece.count, buffer);
+        piece.half = p->gradients.type == BFLOAT16;
+        piece.gradients = piece.half ? number_at(&p->gradients, at) : widen(&p->gradients, at, piece.count, buffer);
+        piece.copy = p->copy.type == BFLOAT16 ? p->copy.halves + at : NULL;
         ((const StepJob *)job)->formula(piece);
-        if (p->copy.data) narrow(piece.values, &p->copy, at, piece.count);
+        if (p->copy.type == FLOAT16) narrow(piece.values, &p->copy, at, piece.count);
     }
     for (int i = 0; p->sums.data && i < 2; i++) p->sums.doubles[2 * (start / NORM_TILE) + i] = fold_columns(squares[i]);
 }
@@ -66,9 +71,14 @@ INLINE Vector hold_tiny(Vector x, Vector unless) {
     return where(is_held, (Vector)(((Words)x & 0x80000000u) | (Words)splat(0x1p-120f)), x);
 }
 
+INLINE void put_values(Piece p, Size i, Size n, Vector values) {
+    store(p.values + i, values, n);
+    if (p.copy) store_bfloat16(p.copy + i, values, n);
+}
+
 /* Return scale * gradient + decay * value. */
 INLINE Vector slope_of(Piece p, Size i, Size n, float decay) {
-    Vector slope = load(p.gradients + i, n) * p.scale;
+    Vector slope = load_as(p.half, p.gradients, i, n) * p.scale;
     return decay ? slope + load(p.values + i, n) * decay : slope;
 }
 
@@ -77,7 +87,7 @@ static void sgd_formula(Piece p) {
     FOR_VECTORS(i, n, p.count, {
         Vector slope = slope_of(p, i, n, decay), velocity = drop_tiny(load(p.first + i, n) * momentum + slope);
         store(p.first + i, velocity, n);
-        store(p.values + i, load(p.values + i, n) - (nesterov ? slope + velocity * momentum : velocity) * rate, n);
+        put_values(p, i, n, load(p.values + i, n) - (nesterov ? slope + velocity * momentum : velocity) * rate);
     });
 }
 
@@ -86,7 +96,7 @@ static void lars_formula(Piece p) {
     FOR_VECTORS(i, n, p.count, {
         Vector velocity = drop_tiny(load(p.first + i, n) * momentum + slope_of(p, i, n, decay) * rate);
         store(p.first + i, velocity, n);
-        store(p.values + i, load(p.values + i, n) - velocity, n);
+        put_values(p, i, n, load(p.values + i, n) - velocity);
     });
 }
 
@@ -96,7 +106,7 @@ static void adagrad_formula(Piece p) {
         Vector slope = slope_of(p, i, n, decay), total = load(p.first + i, n) + slope * slope;
         store(p.first + i, total, n);
         Vector value = load(p.values + i, n) - slope / (square_root(total) + floor) * rate;
-        store(p.values + i, decay ? drop_tiny(value) : value, n);
+        put_values(p, i, n, decay ? drop_tiny(value) : value);
     });
 }
 
@@ -114,7 +124,7 @@ static void lion_formula(Piece p) {
         Vector slope = slope_of(p, i, n, 0), mean = load(p.first + i, n);
         Vector blend = mean * shares.keep1 + slope * shares.take1;
         Vector sign = where(blend > splat(0), splat(1), where(blend < splat(0), splat(-1), blend + 0.0f));
-        store(p.values + i, load(p.values + i, n) * shrink - sign * rate, n);
+        put_values(p, i, n, load(p.values + i, n) * shrink - sign * rate);
         store(p.first + i, hold_tiny(mean * shares.keep2 + slope * shares.take2, splat(0)), n);
     });
 }
@@ -133,7 +143,7 @@ static void adam_formula(Piece p) {
     Shares shares = shares_at(p.numbers + 4);
     FOR_VECTORS(i, n, p.count, {
         Vector direction = move_moments(p, i, n, slope_of(p, i, n, decay), shares, floor);
-        store(p.values + i, load(p.values + i, n) * shrink - direction * rate, n);
+        put_values(p, i, n, load(p.values + i, n) * shrink - direction * rate);
     });
 }
 
@@ -153,7 +163,7 @@ static void lamb_formula(Piece p) {
     FOR_VECTORS(i, n, p.count, {
         Vector value = load(p.values + i, n);
         Vector move = load(p.first + i, n) / (square_root(load(p.second + i, n)) + floor) * correction;
-        store(p.values + i, value - (decay ? move + value * decay : move) * rate, n);
+        put_values(p, i, n, value - (decay ? move + value * decay : move) * rate);
     });
 }
 
@@ -162,14 +172,14 @@ static void average_formula(Piece p) {
     float take = p.numbers[0];
     FOR_VECTORS(i, n, p.count, {
         Vector average = load(p.values + i, n);
-        store(p.values + i, drop_tiny(average + (load(p.gradients + i, n) - average) * take), n);
+        put_values(p, i, n, drop_tiny(average + (load_as(p.half, p.gradients, i, n) - average) * take));
     });
 }
 
 /* values = keep * values + scale * gradients, for any two vectors. */
 static void add_scaled_formula(Piece p) {
     float keep = p.numbers[0];
-    FOR_VECTORS(i, n, p.count, { store(p.values + i, load(p.values + i, n) * keep + slope_of(p, i, n, 0), n); });
+    FOR_VECTORS(i, n, p.count, { put_values(p, i, n, load(p.values + i, n) * keep + slope_of(p, i, n, 0)); });
 }
 
 static const char *sgd(const void *step) { return run_step(step, sgd_formula, 4); }

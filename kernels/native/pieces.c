@@ -88,11 +88,13 @@ static const char *run_pieces(const Kernel *kernel, const Argument *arguments) {
     return lack ? lack : fault;
 }
 
-static const char *in_pieces(const Kernel *kernel, const Argument *given) {
+/* Widen the arrays of a half type that are not CUT, and `run` the kernel. */
+static const char *with_wide_vectors(const Kernel *kernel, const Argument *given,
+                                     const char *(*run)(const Kernel *, const Argument *)) {
     Size count = 0, floats = 0;
     for (; kernel->parameters[count].name; count++)
         if (given[count].type & HALVES && !(kernel->parameters[count].takes & CUT)) floats += given[count].size + 1;
-    if (!floats) return run_pieces(kernel, given);
+    if (!floats) return run(kernel, given);
     Argument arguments[MOST_PARAMETERS];
     float *memory = malloc(floats * sizeof(float)), *buffer = memory;
     if (!memory) return OUT_OF_MEMORY;
@@ -104,7 +106,29 @@ static const char *in_pieces(const Kernel *kernel, const Argument *given) {
         arguments[i].floats = buffer;
         buffer += given[i].size;
     }
-    const char *fault = run_pieces(kernel, arguments);
+    const char *fault = run(kernel, arguments);
     free(memory);
     return fault;
 }
+
+static const char *run_whole_if_bfloat16(const Kernel *kernel, const Argument *arguments) {
+    int types = 0;
+    for (int i = 0; kernel->parameters[i].name; i++)
+        if (kernel->parameters[i].takes & CUT && kernel->parameters[i].takes & HALVES) types |= arguments[i].type;
+    return types == BFLOAT16 ? kernel->run(arguments) : run_pieces(kernel, arguments);
+}
+
+/* The caller of a kernel that knows only float32. */
+static const char *in_pieces(const Kernel *kernel, const Argument *arguments) {
+    return with_wide_vectors(kernel, arguments, run_pieces);
+}
+
+/* The caller of a kernel that also reads and writes bfloat16 itself, if all that may be CUT and half has that type.
+   Where memory sets the pace, that is faster: it computes while the next numbers arrive. */
+static const char *in_pieces_unless_bfloat16(const Kernel *kernel, const Argument *arguments) {
+    return with_wide_vectors(kernel, arguments, run_whole_if_bfloat16);
+}
+
+/* Call an INLINE function whose first parameter is `bool half`, so that it is compiled for both types of an array. */
+#define BY_TYPE(array, function, ...)                                                                                  \
+    ((array).type == BFLOAT16 ? function(true, __VA_ARGS__) : function(false, __VA_ARGS__))

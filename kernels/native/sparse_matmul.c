@@ -71,8 +71,7 @@ INLINE void list_entries_of(bool half, const void *a, const Size *strides, Size 
 }
 
 static void list_entries(const Argument *a, Size first, Size rows, Size depth, bool all, SparseScratch *scratch) {
-    if (a->type == BFLOAT16) list_entries_of(true, a->halves + first, a->strides, rows, depth, all, scratch);
-    if (a->type == FLOAT32) list_entries_of(false, a->floats + first, a->strides, rows, depth, all, scratch);
+    BY_TYPE(*a, list_entries_of, number_at(a, first), a->strides, rows, depth, all, scratch);
 }
 
 /* Return whether the sum of a piece of b is finite. If it is, so are all of its numbers. */

@@ -5,32 +5,33 @@ typedef struct {
     Argument x, dy, out, activation;
 } Swiglu;
 
-INLINE void swiglu_by(int activation, const Swiglu *p, Size start, Size stop) {
+INLINE void swiglu_by(bool half, int activation, const Swiglu *p, Size start, Size stop) {
     Size width = p->x.shape[1] / 2;
     for (Size row = start; row < stop; row++) {
-        const float *gate = p->x.floats + 2 * row * width, *value = gate + width;
-        float *out = p->out.floats + row * p->out.shape[1];
+        const void *gate = number_at(&p->x, 2 * row * width), *value = number_at(&p->x, (2 * row + 1) * width);
+        void *out = number_at(&p->out, row * p->out.shape[1]);
         Vector slope;
         if (!p->dy.floats) {
             FOR_VECTORS(j, n, width, {
-                store(out + j, activation_of(load(gate + j, n), activation, &slope) * load(value + j, n), n);
+                store_as(half, out, j,
+                         activation_of(load_as(half, gate, j, n), activation, &slope) * load_as(half, value, j, n), n);
             });
             continue;
         }
-        const float *dy = p->dy.floats + row * width;
+        const void *dy = number_at(&p->dy, row * width);
         FOR_VECTORS(j, n, width, {
-            Vector open = activation_of(load(gate + j, n), activation, &slope), given = load(dy + j, n);
-            store(out + j, given * load(value + j, n) * slope, n);
-            store(out + width + j, given * open, n);
+            Vector open = activation_of(load_as(half, gate, j, n), activation, &slope), given = load_as(half, dy, j, n);
+            store_as(half, out, j, given * load_as(half, value, j, n) * slope, n);
+            store_as(half, out, width + j, given * open, n);
         });
     }
 }
 
 static void swiglu_work(const void *job, Size start, Size stop, void *scratch) {
     const Swiglu *p = job;
-    if (p->activation.integer == SILU) swiglu_by(SILU, p, start, stop);
-    if (p->activation.integer == GELU) swiglu_by(GELU, p, start, stop);
-    if (p->activation.integer == GELU_EXACT) swiglu_by(GELU_EXACT, p, start, stop);
+    if (p->activation.integer == SILU) BY_TYPE(p->x, swiglu_by, SILU, p, start, stop);
+    if (p->activation.integer == GELU) BY_TYPE(p->x, swiglu_by, GELU, p, start, stop);
+    if (p->activation.integer == GELU_EXACT) BY_TYPE(p->x, swiglu_by, GELU_EXACT, p, start, stop);
 }
 
 static const char *swiglu(const void *arguments) {
@@ -49,4 +50,4 @@ static const Kernel SWIGLU = {"swiglu",
                                {"dy", FLOATS | CUT | OPTIONAL, "rh"},
                                {"out", FLOATS | CUT | WRITTEN, "ro"},
                                {"activation", INTEGER}},
-                              in_pieces};
+                              in_pieces_unless_bfloat16};
