@@ -46,6 +46,7 @@ from mpitrain.world import World
 TOLERANCES = {"int16": versus_torch.TOLERANCE, "bf16": 2e-2}  # of the first loss, beside float32
 TURN_SECONDS = 0.1  # a side takes several steps in a turn if they are shorter
 MOST_TURN = 20
+FIRST_STEPS = 12  # in which our passes are recorded for replays, as torch.compile does in its first
 
 
 def gpt(layers: int, width: int, heads: int, sequence: int, batch: int) -> Config:
@@ -85,10 +86,13 @@ def sides_of(world: World, name: str, precision: str, steps: int, compile: bool,
 def measure(world: World, name: str, precision: str, rounds: int, compile: bool) -> dict[str, float]:
     """Return the median seconds of a step for each column. Raises ArithmeticError if our first losses differ."""
     with tempfile.TemporaryDirectory() as folder:
-        sides = sides_of(world, name, precision, 2 + (1 + rounds) * MOST_TURN, compile, folder)
+        sides = sides_of(world, name, precision, 2 + FIRST_STEPS + (1 + rounds) * MOST_TURN, compile, folder)
     expected, found = sides["fp32"].step().loss, sides[precision].step().loss
     if not abs(found - expected) <= TOLERANCES[precision] * expected:
         raise ArithmeticError(f"{name}: {precision} has a loss of {found}, expected that of float32, {expected}")
+    for _ in range(0 if name in pretrained_speed.JOBS else FIRST_STEPS):
+        sides["fp32"].step()
+        sides[precision].step()
     began = time.perf_counter()
     sides[precision].step()
     longest = world.allreduce(np.array([time.perf_counter() - began]), "max")[0]

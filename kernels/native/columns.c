@@ -42,6 +42,8 @@ INLINE void sum_rows(bool half, const void *x, const float *centre, const void *
         Vector first = {0}, second = {0}, middle = centre ? load(centre + j, n) : splat(0);
         for (Size at = j; at < rows * width; at += width) {
             Vector deviation = load_as(half, x, at, n) - middle, factor = dy ? load_as(half, dy, at, n) : deviation;
+            if (half) __builtin_prefetch((const void *)((uintptr_t)x + 2 * (at + rows * width)));
+            if (half && dy) __builtin_prefetch((const void *)((uintptr_t)dy + 2 * (at + rows * width)));
             first += factor;
             second = multiply_add(factor, deviation, second);
         }

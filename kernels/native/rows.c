@@ -54,7 +54,7 @@ static const char *middle_sums(const void *arguments) {
 }
 
 static const Kernel MIDDLE_SUMS = {
-    "middle_sums", middle_sums, {{"x", FLOAT32, "osi"}, {"out", FLOAT32 | WRITTEN, "oi"}}};
+    "middle_sums", middle_sums, {{"x", FLOATS | CUT, "osi"}, {"out", FLOATS | CUT | WRITTEN, "oi"}}, in_pieces};
 
 /* With `dy`, `x` is the result of the forward, and `out` gets the gradient of its input. */
 typedef struct {

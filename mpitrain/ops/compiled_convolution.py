@@ -38,11 +38,12 @@ BORDERED = 1 << 18
 LARGEST_WHOLE = 1 << 20  # elements of an image; a larger one gets its border in bands of rows
 
 
-def takes_bfloat16(weight: np.ndarray, groups: int) -> bool:
-    """Return whether the kernels for a weight of this shape read and write bfloat16, in all three maps."""
+def takes_bfloat16(weight: np.ndarray, groups: int, transposed: bool) -> bool:
+    """Return whether the kernels for this weight read and write bfloat16; if `transposed`, those of `input_gradient`."""
     by_group = _by_group(weight, groups)
-    both_ways = (by_group, by_group.swapaxes(3, 4))
-    return not any(_has_groups_in_lanes(one) or (groups == 1 and _is_thin(one[0])) for one in both_ways)
+    if transposed:
+        by_group = by_group.swapaxes(3, 4)
+    return not (_has_groups_in_lanes(by_group) or (groups == 1 and _is_thin(by_group[0])))
 
 
 def correlate(kernels: Any, x: np.ndarray, weight: np.ndarray, window: Window, bias: np.ndarray | None) -> np.ndarray:

@@ -75,7 +75,7 @@ def correlate(x: Array, weight: Array, window: Window, groups: int = 1, bias: Ar
 
 def input_gradient(dy: Array, weight: Array, window: Window, groups: int, shape: tuple[int, ...]) -> Array:
     """The gradient of x, of this shape, from that of the result; linear in dy, so also a transposed convolution."""
-    kernels = _compiled_for(weight, groups, dy)
+    kernels = _compiled_for(weight, groups, dy, transposed=True)
     if not kernels and _is_widened(dy):
         dx, weight = empty(shape, dy.dtype), widened(weight)
         for images in parts(max(dx, dy, key=np.size), WIDENED):
@@ -162,12 +162,12 @@ def swapped(weight: Array, groups: int) -> Array:
     return by_group.swapaxes(-3, -1).reshape(*kernel, outputs // groups, groups * inputs)
 
 
-def _compiled_for(weight: Array, groups: int, *images: Array) -> Any:
+def _compiled_for(weight: Array, groups: int, *images: Array, transposed: bool = False) -> Any:
     """Return the kernels if they take a weight and these images as they are, else None."""
     kernels = compiled_alike(weight, *images, strided=True) if images[0].size else None
-    return (
-        kernels if kernels and (weight.itemsize == 4 or compiled_convolution.takes_bfloat16(weight, groups)) else None
-    )
+    if kernels and weight.itemsize == 2 and not compiled_convolution.takes_bfloat16(weight, groups, transposed):
+        return None
+    return kernels
 
 
 def _is_widened(images: Array) -> bool:

@@ -19,13 +19,14 @@ MANY_ROWS = 256
 
 def compiled_sum(x: Array, axes: tuple[int, ...]) -> Array | None:
     """Return the sum of `x` over some adjacent `axes`, which are not all. The result lacks them."""
-    if not 0 < len(axes) < x.ndim or axes[-1] - axes[0] >= len(axes) or not x.size or not (kernels := compiled(x)):
+    are_adjacent = 0 < len(axes) < x.ndim and axes[-1] - axes[0] < len(axes)
+    if not (are_adjacent and x.size and (kernels := compiled(halves=(x,)))):
         return None
     before, after = x.shape[: axes[0]], x.shape[axes[-1] + 1 :]
     y = empty(before + after, x.dtype)
     if before or x.nbytes < SMALLEST:  # more rows are summed in float64
         outer, inner = math.prod(before), math.prod(after)
-        kernels.middle_sums(x.reshape(outer, -1, inner), y.reshape(outer, inner))
+        kernels.middle_sums(for_kernel(x.reshape(outer, -1, inner)), for_kernel(y.reshape(outer, inner)))
     else:
         row_sum(x.reshape(-1, y.size), y.reshape(-1))
     return y

@@ -20,6 +20,7 @@ import numpy as np
 
 from mpitrain.base.messages.log import logger
 from mpitrain.base.messages.sizes import format_size
+from mpitrain.base.native import bfloat16_tiles
 from mpitrain.base.process.capturing import with_effects
 from mpitrain.errors import UsageError
 from mpitrain.nn.captured import for_capture, is_transparent
@@ -42,6 +43,9 @@ PLAIN_FIRST = 8
 
 MOST_FLOPS = 2e8
 """The most operations in a microbatch's forward, for each layer, up to which Python's time is worth a replay."""
+
+TILE_GAINS = {"amx": 8, "avx512_bf16": 2, "": 1}
+"""How many times as many operations the tiles for bfloat16 do in that time."""
 
 SPARE_BYTES = 1 << 19
 """What the constants of all records may take beside a fiftieth of the memory of a pass."""
@@ -240,7 +244,8 @@ class Replay:
         if not self._is_asked:
             layers = list(layers_in(self._replica.partition.stage.parts[0]))
             self.is_on = is_transparent(layers[0]) and not has_users_code(self._replica)
-            if not self.is_on or self._replica.flops(0, back=False) * samples > MOST_FLOPS * len(layers):
+            gain = TILE_GAINS[bfloat16_tiles().name] if self._replica.values.dtype.name == "bfloat16" else 1
+            if not self.is_on or self._replica.flops(0, back=False) * samples > gain * MOST_FLOPS * len(layers):
                 return False
         if len(self.records) >= KEPT:
             oldest = min(self.records, key=lambda one: self.records[one].used)
