@@ -50,6 +50,11 @@ class Tiles(NamedTuple):
     name: str
     address: int
 
+    @property
+    def gain(self) -> int:
+        """About how many times as fast as in float32 a large product is on them."""
+        return {"amx": 8, "avx512_bf16": 2, "": 1}[self.name]
+
 
 def compiled(*arrays: Any, strided: bool = False, halves: Sequence[Any] = (), bfloat16: Sequence[Any] = ()) -> Any:
     """Return the kernels if they serve all of these arrays, else None. This is the only place that decides it.

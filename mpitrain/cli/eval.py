@@ -54,7 +54,8 @@ def eval(
     device
         Where to compute, in float32, whichever device has trained the run. cuda (or gpu): the GPUs of the nodes.
     precision
-        int16 computes large products on 16-bit integers, on CPUs. The run may have been trained in any precision.
+        On CPUs, bf16 computes in bfloat16, and int16 computes large products on 16-bit integers. The run may have been
+        trained in any precision.
     """
     from mpitrain.cli.runs import newest_run
     from mpitrain.engines.agreement import agreed
@@ -71,7 +72,7 @@ def eval(
     from mpitrain.training.store.checkpoint import newest
     from mpitrain.training.trainer.devices import on_device
 
-    check_precision(precision, on_host=device == "cpu")
+    check_precision(precision, on_host=device == "cpu", takes_bf16=True)
     run = run or newest_run()
     folder = RunFolder(run)
     stored = options_of(run)

@@ -87,9 +87,10 @@ def predict(
     device
         Where to compute, in float32, whichever device has trained the run. cuda (or gpu): the GPUs of the nodes.
     precision
-        int16 computes large products on 16-bit integers, on CPUs. The run may have been trained in any precision.
+        On CPUs, bf16 computes in bfloat16, and int16 computes large products on 16-bit integers. The run may have been
+        trained in any precision.
     """
-    check_precision(precision, on_host=device == "cpu")
+    check_precision(precision, on_host=device == "cpu", takes_bf16=True)
     run, file, options = _run_and_file(run, file, options)
     with ranks_of_command() as hosts, on_device(hosts, device) as (world, own_device):
         if output is not None:

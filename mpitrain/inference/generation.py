@@ -32,6 +32,7 @@ from mpitrain.ops.cast import is_half
 from mpitrain.parallel.frozen import CONSTANT_FROM
 from mpitrain.parallel.pieces import unconverted
 from mpitrain.training.checks.capacity import memory_for_each_rank
+from mpitrain.training.description.precision import PRECISIONS
 from mpitrain.training.scoring.turns import Results, in_order
 from mpitrain.world import World
 
@@ -205,14 +206,21 @@ class LanguageModel:
 
 
 def _for_generation(saved: SavedNetwork, model: Sequential, device: Device) -> Any:
-    """Return the network with its weights: as panels on a CPU, unless a custom layer may want to read them."""
+    """Return the network with its weights: as panels on a CPU, unless a custom layer may want to read them.
+
+    The panels of a run that was trained in bf16 are of that type, as its matrices were in the training.
+    """
     if not (device.on_host and has_only_built_in(model)):
         return saved.bound(device)
+
+    in_bfloat16 = saved.config is not None and saved.config.precision == "bf16"
 
     def read(name: str) -> np.ndarray:
         array = np.asarray(unconverted(saved.weights[name]))
         release_pages()
+        if in_bfloat16 and array.ndim > 1:
+            array = array.astype(PRECISIONS["bf16"].dtype, copy=False)
         return check_finite(array if array.ndim > 1 and is_half(array.dtype) else array.astype(np.float32, copy=False))
 
     own = {name: layer for name, layer in model.layers.items() if not is_reference(name)}
-    return with_panels(with_layers(model, own), read)
+    return with_panels(with_layers(model, own), read, in_bfloat16)

@@ -24,8 +24,8 @@ Read = Callable[[str], np.ndarray]
 class PanelLinear(Layer):
     """The forward of a `Linear` layer. Its adapter stays apart: the sum would need a wider type than the weight has."""
 
-    def __init__(self, layer: Linear, read: Read):
-        self._weight = Panels(read("weight").T if layer.transposed else read("weight"))
+    def __init__(self, layer: Linear, read: Read, on_tiles: bool):
+        self._weight = Panels(read("weight").T if layer.transposed else read("weight"), on_tiles)
         self._bias, self._activation = read("bias") if layer.bias else None, layer.activation
         self._factors: tuple[Panels, Panels] | None = None
         if (adapter := layer.adapter) is not None:
@@ -42,8 +42,11 @@ class PanelLinear(Layer):
         return y.reshape(*x.shape[:-1], self._weight.columns), None
 
 
-def with_panels(model: Container, read: Read) -> Any:
-    """Return a copy of a network of built-in layers that has the weights which `read` gives, and no backward."""
+def with_panels(model: Container, read: Read, on_tiles: bool = False) -> Any:
+    """Return a copy of a network of built-in layers that has the weights which `read` gives, and no backward.
+
+    With `on_tiles`, its matrices must be bfloat16, and are multiplied on the tiles for that type if there are any.
+    """
     owners = owners_of(model)
 
     def converted(layer: Layer, path: str) -> Layer:
@@ -54,7 +57,7 @@ def with_panels(model: Container, read: Read) -> Any:
             children = layer.children().items()
             return with_layers(layer, {name: converted(child, joined(path, name)) for name, child in children})
         if isinstance(layer, Linear) and is_built_in(layer):
-            return PanelLinear(layer, own)
+            return PanelLinear(layer, own, on_tiles)
         layer = copy(layer)
         if isinstance(layer, Attention):
             layer.parts |= {name: converted(layer.parts[name], joined(path, name)) for name in ("qkv", "out")}

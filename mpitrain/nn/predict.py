@@ -56,9 +56,10 @@ def samples_at_once(most: int, pixels: int, on_host: bool = True, in_step: int =
     return most if pixels <= SMALL_FIELD else max(1, min(most, limit // pixels))
 
 
-def check_precision(precision: str, on_host: bool) -> None:
+def check_precision(precision: str, on_host: bool, takes_bf16: bool = False) -> None:
     """Raise `UsageError` unless an inference can have this `precision`, on the CPU or else on a GPU."""
-    if precision not in (known := INTERCHANGEABLE if on_host else ("fp32",)):
+    on_cpus = (*INTERCHANGEABLE, "bf16") if takes_bf16 else INTERCHANGEABLE
+    if precision not in (known := on_cpus if on_host else ("fp32",)):
         raise UsageError(f"precision {precision!r}: expected {' or '.join(known)} on a {'CPU' if on_host else 'GPU'}")
 
 

@@ -22,7 +22,7 @@ import numpy as np
 
 from mpitrain.base.array import Array, namespace
 from mpitrain.base.memory import empty
-from mpitrain.base.native import compiled, compiled_alike, kernel_path
+from mpitrain.base.native import bfloat16_tiles, compiled, compiled_alike, kernel_path
 from mpitrain.base.process.capturing import one_call
 from mpitrain.ops import cublas
 from mpitrain.ops.bias_activation import activation_number, bias_activation
@@ -30,7 +30,7 @@ from mpitrain.ops.cast import converted, copy_rounded, for_kernel, is_half, wide
 from mpitrain.ops.cublas import Span
 from mpitrain.ops.integer_matmul import integer_product
 from mpitrain.ops.launch import PACK, THREADS, Striding, fitted, in_packs, int32s, int64s, launch, type_name, units_of
-from mpitrain.ops.product_precision import stacked_product, takes_integers, tiles_for
+from mpitrain.ops.product_precision import stacked_product, takes_integers
 
 # Arrays of any shape as matrices of rows, which is how layers and kernels see what has one last axis to work on.
 
@@ -196,9 +196,7 @@ def _may_be_sparse(a: Array, b: Array) -> bool:
     """Return whether the product is large enough to gain by skipping the zeros of `a`."""
     if not (a.ndim == b.ndim == 2 and b.shape[1] >= LEAST_COLUMNS and min(a.shape) >= LEAST_SIDE):
         return False
-    if not (isinstance(a, np.ndarray) and a.flags.forc):
-        return False
-    return not (takes_integers(len(a), len(b), b.shape[1]) or (a.dtype.char == "E" and tiles_for(a)))
+    return isinstance(a, np.ndarray) and a.flags.forc and not takes_integers(len(a), len(b), b.shape[1])
 
 
 def _sample_of(a: Array) -> Array:
@@ -208,6 +206,8 @@ def _sample_of(a: Array) -> Array:
 def _is_sparse(sample: Array) -> bool:
     """Return whether so much of a matrix is zero, by a `sample` of it, that it is faster to skip the zeros."""
     most = MOST_NONZERO_AVX512 if kernel_path().name == "avx512" else MOST_NONZERO
+    if sample.itemsize == 2:
+        most /= bfloat16_tiles().gain
     return int(np.count_nonzero(sample)) <= most * len(sample)
 
 

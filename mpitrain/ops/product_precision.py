@@ -5,6 +5,7 @@ a GPU take tensor cores, which round the factors to 10 bits behind the point.
 """
 
 import math
+import time
 from contextvars import ContextVar, Token
 from typing import Any
 
@@ -41,12 +42,14 @@ class Products:
         on_integers: Whether large ones on the CPU are computed on integers.
         in_tf32: Whether those on a GPU are computed in TF32.
         has_had_any: Whether the compiled kernel has computed one on integers.
+        large_seconds: The time of large products of float32, if the processor has faster tiles for bfloat16.
     """
 
     def __init__(self, precision: str):
         self.on_integers = precision == "int16" and not lack_of_integers()
         self.in_tf32 = precision == "tf32"
         self.has_had_any = False
+        self.large_seconds = 0.0
         self._tokens: list[Token[Products | None]] = []
 
     def __enter__(self) -> None:
@@ -97,13 +100,17 @@ def stacked_product(
         kernels.matmul(*map(for_kernel, (a, b, out, bias, slope)), activation, accumulate, False, tiles_for(a))
         return
     products, rest = _CURRENT.get(), (out, bias, slope, activation, accumulate)
-    if not (products and products.on_integers and _is_large(a, b, out)):
+    if not (products and (products.on_integers or native.kernel_path().tiles) and _is_large(a, b, out)):
         kernels.matmul(a, for_kernel(b), *rest, False, 0)
-    elif CAPTURE.get() is not None:  # a record gets one call, with the copies inside it
+    elif CAPTURE.get() is not None:  # a record gets one call, with the copies and the clock inside it
         one_call(stacked_product, native.kernel_path().kernels, a, b, *rest, writes=[out, slope])
-    else:
+    elif products.on_integers:
         kernels.integer_matmul(_with_runs(a, out.ndim - 2), for_kernel(_with_runs(b, b.ndim - 2)), *rest)
         products.has_had_any = True
+    else:
+        began = time.perf_counter()
+        kernels.matmul(a, for_kernel(b), *rest, False, 0)
+        products.large_seconds += time.perf_counter() - began
 
 
 def _is_large(a: np.ndarray, b: np.ndarray, out: np.ndarray) -> bool:

@@ -182,9 +182,13 @@ def kernels(report: Report) -> Judgement:
             fault = facts["faults"].get("kernels", "not found").removeprefix("UsageError: ")
             return FAIL, short(fault), f"unset {VARIABLE}" if VARIABLE in fault else "install mpitrain again"
     found = [facts["kernels"] for facts in report.ranks]
-    paths = ", ".join(dict.fromkeys(one["path"] for one in found))
+    paths = ", ".join(
+        dict.fromkeys(one["path"] + (f" (bf16 on {one['tiles']})" if one["tiles"] else "") for one in found)
+    )
     if slow := next((one for one in found if one["why"]), None):
         return NOTE, f"{paths} ({slow['why']}: {LOSS})", slow["remedy"]
+    if any(one["tiles"] != one["wanted_tiles"] for one in found):
+        return NOTE, f"{paths}; Linux refuses AMX, so bf16 is slower", "take Linux 5.16 or later"
     threads = report.here["kernels"]["threads"]
     return OK, f"{paths}, up to {threads} thread{'s' if threads > 1 else ''}"
 

@@ -98,10 +98,11 @@ def _blas() -> list[dict[str, Any]]:
 
 
 def _kernels() -> dict[str, Any]:
-    from mpitrain.base.native import kernel_path, kernel_threads
+    from mpitrain.base.native import bfloat16_tiles, kernel_path, kernel_threads
 
     path = kernel_path()
-    return {"path": path.name, "why": path.why, "remedy": path.remedy, "threads": kernel_threads()}
+    tiles = {"tiles": bfloat16_tiles().name, "wanted_tiles": path.tiles[0] if path.tiles else ""}
+    return {"path": path.name, "why": path.why, "remedy": path.remedy, "threads": kernel_threads(), **tiles}
 
 
 def _shared_room() -> dict[str, int]:

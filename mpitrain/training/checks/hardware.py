@@ -28,6 +28,7 @@ import numpy as np
 
 from mpitrain.base.array import Array, to_host
 from mpitrain.base.messages.rank_names import numbered
+from mpitrain.base.native import bfloat16_tiles
 from mpitrain.base.process.global_generators import put_back
 from mpitrain.data.samples.batch import Batch, count_samples
 from mpitrain.engines.agreement import differs, first_rank, from_rank_0, gathered_values, vector_from
@@ -287,7 +288,8 @@ class Comparisons:
     def _kind(self) -> str:
         """Describe the instruction set, BLAS threads, processor and device, which may change the bits of results."""
         device = re.sub(r"GPU \d+", "", str(self._main.device))
-        return f"{instruction_set(float64=True)} {blas_threads()} {_processor()} {device}"
+        tiles = bfloat16_tiles().name if self._main.precision == "bf16" else ""
+        return f"{instruction_set(float64=True)} {tiles} {blas_threads()} {_processor()} {device}"
 
     def _vote(self, sides: tuple[str, ...], hashes: dict[int, int]) -> Dissent | None:
         """Compare the `hashes` of the ranks whose coordinates differ only in the mesh dimensions `sides`."""

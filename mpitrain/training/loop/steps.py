@@ -345,6 +345,7 @@ class TrainingLoop(Run):
         by_data = by_data and not trainer.description.own_step  # which waits at each update
         self._shares = TimeShares(world, PARTS if by_data else TOGETHER, self._timeline)
         trainer._products.has_had_any = False  # as the shares, of these steps alone
+        trainer._products.large_seconds = 0.0
         self._stepped_at = world.now()
         self._saves_first = self._opened.network is None  # before the next evaluation
         self._saving_seconds = 0.0  # that this took the last time

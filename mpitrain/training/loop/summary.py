@@ -47,6 +47,7 @@ if TYPE_CHECKING:
 WORTH_A_HINT = 0.15
 """The share of a run's time that balancing must promise to save, for the summary to name it."""
 
+BF16_IS_FASTER = "large products take most of a step: --precision bf16 computes them faster here, on {}"
 NO_LARGE_PRODUCT = f"no effect: no product of a step has {LEAST_SIDE} rows and columns, and that depth"
 
 
@@ -116,6 +117,8 @@ def summarise(
     own |= about_speed(trainer, steps)
     if network is None and trainer.precision == "int16" and _has_had_no_integers(trainer) and any(steps):
         own["int16_unused"] = True
+    if network is None and trainer.precision == "fp32" and (tiles := _faster_tiles(trainer, sum(steps))):
+        own["bf16_tiles"] = tiles
     if held_out is not None and held_out.expert_loads:
         own["expert_loads"] = dict(held_out.expert_loads)
     if held_out is not None and held_out.terms:
@@ -189,6 +192,12 @@ def _share_of_peak(trainer: BaseTrainer, flops: float, seconds: float) -> dict[s
     )
     peaks = [float(gpu.split()[0]) for gpu in gpus]
     return {"share_of_peak": flops / seconds / sum(peaks)} if all(peaks) and flops and seconds else {}
+
+
+def _faster_tiles(trainer: BaseTrainer, seconds: float) -> str:
+    """Return the tiles for bfloat16, if large products took half of the `seconds` of this rank's steps; else ""."""
+    is_worth_it = seconds > 0 and trainer._products.large_seconds >= seconds / 2
+    return bfloat16_tiles().name if is_worth_it and trainer.options.optimiser != "lbfgs" else ""
 
 
 def _has_had_no_integers(trainer: BaseTrainer) -> bool:
@@ -358,6 +367,7 @@ def show(console: "Console", summary: dict[str, Any], folder: str, task: Task) -
         ("graphs", describe_graphs(summary)),
         ("schedule", describe_schedule(summary)),
         ("int16", NO_LARGE_PRODUCT if summary.get("int16_unused") else ""),
+        ("hint", BF16_IS_FASTER.format(summary["bf16_tiles"]) if "bf16_tiles" in summary else ""),
         ("device", _device(summary)),
         ("parameters", f"{summary['parameters']:,}{frozen}{f', {alike}' if replicas else ''}"),
         ("parameter SHA-256", summary["parameters_sha256"][:16] + "..."),

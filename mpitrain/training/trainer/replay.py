@@ -44,9 +44,6 @@ PLAIN_FIRST = 8
 MOST_FLOPS = 2e8
 """The most operations in a microbatch's forward, for each layer, up to which Python's time is worth a replay."""
 
-TILE_GAINS = {"amx": 8, "avx512_bf16": 2, "": 1}
-"""How many times as many operations the tiles for bfloat16 do in that time."""
-
 SPARE_BYTES = 1 << 19
 """What the constants of all records may take beside a fiftieth of the memory of a pass."""
 
@@ -244,7 +241,7 @@ class Replay:
         if not self._is_asked:
             layers = list(layers_in(self._replica.partition.stage.parts[0]))
             self.is_on = is_transparent(layers[0]) and not has_users_code(self._replica)
-            gain = TILE_GAINS[bfloat16_tiles().name] if self._replica.values.dtype.name == "bfloat16" else 1
+            gain = bfloat16_tiles().gain if self._replica.values.dtype.name == "bfloat16" else 1
             if not self.is_on or self._replica.flops(0, back=False) * samples > gain * MOST_FLOPS * len(layers):
                 return False
         if len(self.records) >= KEPT:

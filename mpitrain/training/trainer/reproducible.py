@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from mpitrain.base.messages.log import logger
+from mpitrain.base.native import bfloat16_tiles
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import CATALOGUE, find
 from mpitrain.engines.agreement import different_texts, text_of
@@ -63,6 +64,8 @@ def prepare(world: World, run: Description) -> None:
 
 def _arithmetic(precision: str) -> str:
     """Return all that the bits of a part depend on in this process, such as "x86_64 avx2, int16"."""
+    if precision == "bf16" and (tiles := bfloat16_tiles().name):
+        return f"{instruction_set()}, {tiles}"
     return instruction_set(precision == "fp64") + (", int16" if Products(precision).on_integers else "")
 
 

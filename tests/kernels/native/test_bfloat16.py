@@ -109,12 +109,12 @@ def test_bias_and_activation_in_the_same_pass(path, shape, activation):
 
 @every_bfloat16_path
 @pytest.mark.parametrize("layouts", [("plain", "plain"), ("transposed", "rows apart"), ("plain", "transposed")])
-def test_zeros_are_skipped_where_there_are_no_tiles(path, layouts):
+def test_zeros_are_skipped_unless_tiles_are_faster(path, layouts):
     def compute(draw):
-        arrays = mostly_zeros(draw(131, 67)), draw(67, 2083), draw(131, 2083)
+        arrays = mostly_zeros(draw(131, 67)) * (np.arange(67) % 3 > 0), draw(67, 2083), draw(131, 2083)
         return [matmul(*map(laid_out, arrays, (*layouts, "rows apart")), layouts[0] == "transposed")]
 
-    assert assert_rounded_once(path, compute) == {"matmul" if tiles_of(path).name else "sparse_matmul"}
+    assert assert_rounded_once(path, compute) == {"matmul" if tiles_of(path).name == "amx" else "sparse_matmul"}
 
 
 @every_bfloat16_path
