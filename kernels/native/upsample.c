@@ -63,7 +63,10 @@ static const char *upsample(const void *arguments) { return run_upsample(argumen
 static const char *upsample_gradient(const void *arguments) { return run_upsample(arguments, upsample_gradient_work); }
 
 static const Kernel UPSAMPLE = {
-    "upsample", upsample, {{"x", FLOAT32, "bsr"}, {"y", FLOAT32 | WRITTEN, "bsfr"}, {"linear", INTEGER}}};
+    "upsample",
+    upsample,
+    {{"x", FLOATS | CUT, "bsr"}, {"y", FLOATS | CUT | WRITTEN, "bsfr"}, {"linear", INTEGER}},
+    in_pieces};
 
 static const Kernel UPSAMPLE_GRADIENT = {
     "upsample_gradient",

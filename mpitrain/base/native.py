@@ -100,7 +100,7 @@ def bfloat16_tiles() -> Tiles:
     """Return the tiles on which this process multiplies bfloat16.
 
     The first call may ask Linux for the registers of AMX, after which it refuses small signal stacks. So a process
-    that multiplies no bfloat16 never asks.
+    asks only when it needs the answer.
     """
     return open_tiles(kernel_path().tiles)
 

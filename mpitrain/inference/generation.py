@@ -213,7 +213,7 @@ def _for_generation(saved: SavedNetwork, model: Sequential, device: Device) -> A
     if not (device.on_host and has_only_built_in(model)):
         return saved.bound(device)
 
-    in_bfloat16 = saved.config is not None and saved.config.precision == "bf16"
+    in_bfloat16 = saved.checkpoint.origin.description.get("options", {}).get("precision") == "bf16"
 
     def read(name: str) -> np.ndarray:
         array = np.asarray(unconverted(saved.weights[name]))

@@ -9,12 +9,15 @@ from mpitrain.base.array import Array, namespace
 from mpitrain.base.memory import empty
 from mpitrain.base.native import compiled
 from mpitrain.ops import compiled_convolution
-from mpitrain.ops.cast import wide_type, widened
+from mpitrain.ops.cast import cast, is_half, wide_type, widened
 from mpitrain.ops.convolution import Window, bordered, pad, places
 
 
 def average_pool(x: Array, window: Window) -> Array:
     """Return the mean of each window of (batch, height, width, channels)."""
+    if is_half(x.dtype) and x.size and compiled(halves=(x,)):
+        wide = average_pool(widened(x), window)
+        return cast(wide, empty(wide.shape, x.dtype))
     if x.size and (kernels := compiled(x)):
         return compiled_convolution.correlate(kernels, x, _weight(window, x), window, None)
     first, *rest = places(pad(widened(x), window), window)
@@ -35,6 +38,8 @@ def average_pool_gradient(dy: Array, window: Window, shape: tuple[int, ...]) -> 
         rows = dx.reshape(-1, down, dy.shape[2], across, shape[3])  # each pixel lies in exactly one window
         rows[...] = share.reshape(-1, 1, dy.shape[2], 1, shape[3])
         return dx
+    if is_half(dy.dtype) and dy.size and compiled(halves=(dy,)):
+        return cast(average_pool_gradient(widened(dy), window, shape), empty(shape, dy.dtype))
     if dy.size and (kernels := compiled(dy)):
         return compiled_convolution.input_gradient(kernels, dy, _weight(window, dy), window, shape)
     padded, within = bordered(shape, wide_type(dy.dtype), window.padding, 0, xp)

@@ -3,6 +3,7 @@
 What is too large for the type becomes infinite. From float64 to a half type it goes by float32, and so rounds twice.
 """
 
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -13,6 +14,7 @@ from mpitrain.base.native import compiled
 from mpitrain.ops.launch import PACK, THREADS, blocks, int64s, launch, type_name
 
 TILE = 1 << 14  # elements that go from float64 to float32 at a time
+WIDE_TILE = 1 << 16  # elements of each half-typed operand of a ufunc that are float32 at a time
 
 # Half types, float16 and bfloat16: they are computed with in float32, and results are rounded to them once.
 
@@ -93,6 +95,27 @@ def add(a: Array, b: Array, out: Array) -> Array:
         launch(xp, "cast.cu", f"add_{name}", grid, THREADS, (a, b, out, *int64s(out.size)))
         return out
     return xp.add(a, b, out=out)
+
+
+def apply_widened(ufunc: np.ufunc, operands: Sequence[Any], out: np.ndarray) -> None:
+    """Set out = ufunc(*operands) for numbers and arrays of a half type on the host, as float32 in the cache.
+
+    NumPy's own loops for these types convert number by number, and take ten times as long. `out` is contiguous.
+    """
+    arrays = [x for x in operands if isinstance(x, np.ndarray)]
+    if all(x.shape == out.shape and x.flags.c_contiguous for x in arrays):
+        operands, out = [x.reshape(-1) if isinstance(x, np.ndarray) else x for x in operands], out.reshape(-1)
+    step = max(1, WIDE_TILE * len(out) // out.size)
+    results = empty((min(step, len(out)), *out.shape[1:]), np.float32)
+
+    def part(x: Any, rows: slice) -> Any:
+        if not isinstance(x, np.ndarray):
+            return x
+        return widened(x[rows] if x.ndim == out.ndim and len(x) > 1 else x)
+
+    for start in range(0, len(out), step):
+        rows = slice(start, start + step)
+        cast(ufunc(*(part(x, rows) for x in operands), out=results[: len(out) - start]), out[rows])
 
 
 def add_up(part: Array, total: Array, first: bool) -> None:

@@ -39,7 +39,7 @@ LARGEST_WHOLE = 1 << 20  # elements of an image; a larger one gets its border in
 
 
 def takes_bfloat16(weight: np.ndarray, groups: int, transposed: bool) -> bool:
-    """Return whether the kernels for this weight read and write bfloat16; if `transposed`, those of `input_gradient`."""
+    """Return whether the kernels for this weight take bfloat16; if `transposed`, those of `input_gradient`."""
     by_group = _by_group(weight, groups)
     if transposed:
         by_group = by_group.swapaxes(3, 4)

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from mpitrain.base.array import Array, namespace
 from mpitrain.base.memory import empty
 from mpitrain.base.native import compiled
+from mpitrain.ops.cast import for_kernel
 
 
 def upsample(x: Array, axis: int, factor: int, linear: bool) -> Array:
@@ -17,8 +18,8 @@ def upsample(x: Array, axis: int, factor: int, linear: bool) -> Array:
     xp, before, side, after = namespace(x), x.shape[:axis], x.shape[axis], x.shape[axis + 1 :]
     x = x.reshape(math.prod(before), side, math.prod(after))
     y = empty((len(x), side, factor, x.shape[2]), x.dtype, xp)
-    if kernels := compiled(x):
-        kernels.upsample(x, y, linear)
+    if kernels := compiled(halves=(x,)):
+        kernels.upsample(for_kernel(x), for_kernel(y), linear)
     else:
         y[...] = x[:, :, None]
         for copy, pixels, offset in _interpolated(factor) if linear else ():

@@ -37,7 +37,7 @@ def test_the_path_is_the_widest_that_the_processor_has(choose):
 
 def test_a_path_that_cannot_run_is_refused(choose, here):
     choose("sse9")
-    paths = ", ".join(extension().paths())
+    paths = ", ".join([*extension().tiles(), *extension().paths()])
     message = f"MPITRAIN_KERNELS='sse9': expected one of auto, {paths}, numpy, on this processor"
     with pytest.raises(UsageError) as error:
         kernel_path()

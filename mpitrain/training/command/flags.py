@@ -32,7 +32,7 @@ Whole = Annotated[int, Parameter(converter=_whole)]
 DeviceName = Annotated[str, Parameter(choices=OPTIONS["device"].choices)]
 """The option `--device` of a command that uses a trained run."""
 
-PrecisionName = Annotated[str, Parameter(choices=OPTIONS["precision"].interchangeable)]
+PrecisionName = Annotated[str, Parameter(choices=(*OPTIONS["precision"].interchangeable, "bf16"))]
 """The option `--precision` of a command that uses a trained run."""
 
 

@@ -12,6 +12,7 @@ import numpy as np
 
 from mpitrain.base.array import Array, namespace
 from mpitrain.base.graph import Graph, map_arrays
+from mpitrain.base.memory import empty
 from mpitrain.data.samples.batch import IGNORED, Batch, count_targets, unpacked_targets
 from mpitrain.data.samples.graph_targets import is_named, weights_of
 from mpitrain.data.samples.protocols import Inputs
@@ -39,6 +40,7 @@ from mpitrain.nn.packing import announce_mask, packed, skippable
 from mpitrain.nn.padding import check_targets
 from mpitrain.nn.positions import Positions, spans
 from mpitrain.nn.predict import widened_copy
+from mpitrain.ops.cast import cast, is_half
 from mpitrain.ops.cross_entropy import check_labels
 from mpitrain.ops.indices import raise_bad_index
 from mpitrain.ops.tape.traced import flattened, mapped
@@ -115,6 +117,8 @@ def _length(inputs: Inputs) -> int | None:
 def _cast(inputs: Any, dtype: np.dtype) -> Any:
     if isinstance(inputs, tuple):
         return tuple(_cast(part, dtype) for part in inputs)
+    if is_half(dtype) and type(inputs) is np.ndarray and inputs.dtype == np.float32 and inputs.flags.c_contiguous:
+        return cast(inputs, empty(inputs.shape, dtype))
     return inputs.astype(dtype, copy=False) if inputs.dtype.kind == "f" else inputs
 
 

@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from kernel_paths import INSTALLED, POSITIVE, SIZES, assert_same_bits, every_path, forced
+from kernel_paths import INSTALLED, POSITIVE, SIZES, assert_same_bits, every_bfloat16_path, every_path, forced, tiles_of
 
 from mpitrain.ops.attention import attend_last
 from mpitrain.ops.panels import Panels
@@ -31,6 +31,20 @@ def test_a_product_is_numpys_and_each_row_has_its_own_bits(path, rows, depth, co
         np.testing.assert_allclose(found, np.tanh(expected + onto + bias) if whole else expected, atol=5e-5)
     with forced(path):
         assert_same_bits(Panels(matrix).product(x[-1:]), Panels(matrix).product(x)[-1:])
+
+
+@every_bfloat16_path
+@settings(max_examples=25)
+@given(SIZES, POSITIVE, POSITIVE | st.just(301), st.booleans(), st.booleans())
+def test_tiles_round_the_rows_and_each_has_its_own_bits(path, rows, depth, columns, transposed, whole):
+    matrix = (normal(columns, depth).T if transposed else normal(depth, columns)).astype(ml_dtypes.bfloat16)
+    x, bias, onto = normal(rows, depth), normal(columns), normal(rows, columns)
+    expected = (x.astype(matrix.dtype) if tiles_of(path).name else x).astype(float) @ matrix.astype(float)
+    with forced(path, threads=2):
+        panels = Panels(matrix, on_tiles=True)
+        found = panels.product(x, bias, "tanh", onto.copy()) if whole else panels.product(x)
+        assert_same_bits(panels.product(x[-1:]), panels.product(x)[-1:])
+    np.testing.assert_allclose(found, np.tanh(expected + onto + bias) if whole else expected, atol=5e-5)
 
 
 @pytest.mark.parametrize("path", INSTALLED)

@@ -12,11 +12,11 @@ import numpy as np
 
 from mpitrain.base.array import Array, namespace
 from mpitrain.base.memory import SMALLEST, empty
-from mpitrain.base.native import compiled
+from mpitrain.base.native import compiled, compiled_alike
 from mpitrain.base.process.capturing import one_call
 from mpitrain.ops.bias_activation import activation_backward, bias_activation
 from mpitrain.ops.cast import add as add_into
-from mpitrain.ops.cast import cast, is_half, widened
+from mpitrain.ops.cast import apply_widened, cast, is_half, widened
 from mpitrain.ops.softplus import softplus
 from mpitrain.ops.tape.primitive import Function, Rule, bound, copied, implements, prepared, primitive, unbroadcast
 from mpitrain.ops.tape.tape import CONSTANT, Pull
@@ -41,6 +41,11 @@ UFUNCS: dict[Function, np.ufunc] = {}
 """The primitives of all ufuncs below, each with its ufunc."""
 
 
+def _is_large(x: Array) -> bool:
+    """Return whether `x` is a contiguous array of the host that is large enough for the pool."""
+    return bool(x.__class__ is np.ndarray and x.nbytes >= SMALLEST and x.flags.c_contiguous)
+
+
 def _pooled(ufunc: np.ufunc) -> Function:
     """Return the ufunc with large results in the pool's memory."""
 
@@ -48,7 +53,7 @@ def _pooled(ufunc: np.ufunc) -> Function:
         a, b = values[0], values[-1]
         if type(a) is float or type(a) is int or type(b) is float or type(b) is int:
             a = b = b if type(a) in (float, int) else a
-            if is_array(a) and is_half(a.dtype):
+            if is_array(a) and is_half(a.dtype) and not _is_large(a):
                 # NumPy would first round the number: in float16, 1e-8 to 0 and 70,000 to infinity.
                 return _compute_astype(compute(*(widened(x) if x is a else x for x in values)), a.dtype)
         if a.__class__ is not np.ndarray or b.__class__ is not np.ndarray:
@@ -59,6 +64,11 @@ def _pooled(ufunc: np.ufunc) -> Function:
         if ufunc is np.absolute and a.dtype.kind == "c":
             return ufunc(*values)
         out = empty(a.shape if a.shape == b.shape else np.broadcast_shapes(a.shape, b.shape), a.dtype)
+        if is_half(a.dtype) and not (
+            ufunc is np.add and values[0].__class__ is values[1].__class__ and a.shape == b.shape
+        ):
+            apply_widened(ufunc, values, out)
+            return out
         return add_into(values[0], values[1], out) if ufunc is np.add else ufunc(*values, out=out)
 
     return compute
@@ -277,7 +287,7 @@ def _compute_whole_power(x: Array, exponent: int) -> Array:
         y = xp.multiply(y, y, out=out)
         if digit == "1":
             xp.multiply(y, wide, out=y)
-    return y if wide is x else y.astype(x.dtype)
+    return y if wide is x else _compute_astype(y, x.dtype)
 
 
 def _whole_power_rule(y: Array, x: Array, exponent: int) -> Pull:
@@ -306,7 +316,7 @@ def has_kernel(*arrays: Array) -> bool:
     """Return whether an elementwise kernel of ops/ serves these arrays of one shape and type."""
     first = arrays[0]
     if namespace(first) is np:
-        return bool(first.ndim and compiled(*arrays))
+        return bool(first.ndim and compiled_alike(*arrays))
     return bool(first.size and first.dtype.kind != "c" and all(x.dtype == first.dtype for x in arrays))
 
 
@@ -365,7 +375,7 @@ def _compute_sigmoid(x: Array) -> Array:
         with np.errstate(over="ignore"):
             xp.exp(xp.negative(wide, out=y), out=y)
         xp.reciprocal(xp.add(y, 1, out=y), out=y)
-    return y.astype(x.dtype, copy=False) if is_inexact(x.dtype) else y
+    return _compute_astype(y, x.dtype) if is_half(x.dtype) else y
 
 
 logistic: Function = primitive(_compute_sigmoid, (lambda y, x: lambda dy: through(dy, y, activation="sigmoid"),))
@@ -409,7 +419,9 @@ def _chosen_by_bits(a: Any, b: Any, mask: Array) -> Array | None:
         return None
     arrays = [x for x in (a, b) if type(x) is not int or x]
     for x in arrays:
-        if x.__class__ is not np.ndarray or x.dtype != arrays[0].dtype or x.dtype.kind != "f" or x.itemsize > 8:
+        if x.__class__ is not np.ndarray or x.dtype != arrays[0].dtype or x.itemsize > 8:
+            return None
+        if x.dtype.kind != "f" and not is_half(x.dtype):
             return None
     if not arrays or np.broadcast_shapes(mask.shape, *(x.shape for x in arrays)) != mask.shape:
         return None

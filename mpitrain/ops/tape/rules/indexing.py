@@ -15,7 +15,8 @@ from numpy.lib.array_utils import normalize_axis_index
 from mpitrain.base.array import Array, namespace
 from mpitrain.base.memory import empty
 from mpitrain.base.process.capturing import CAPTURE, one_call
-from mpitrain.ops.cast import widened
+from mpitrain.ops.cast import add as add_into
+from mpitrain.ops.cast import is_half, widened
 from mpitrain.ops.embedding import scatter_add
 from mpitrain.ops.indices import Site, checked_indices
 from mpitrain.ops.tape.moves import MASKS, unmoved
@@ -57,6 +58,9 @@ class Scattered(NamedTuple):
             return
         xp, (ids, *others) = namespace(total), self.index or (None,)
         takes_rows = _is_integers(ids) and all(other is Ellipsis or _is_whole(other) for other in others)
+        if is_half(total.dtype) and _is_basic(self.index) and (part := total[self.index]).ndim:
+            add_into(part, self.values, part)
+            return
         if not takes_rows and not _may_repeat(self.index, total.shape):
             total[self.index] += self.values
             return

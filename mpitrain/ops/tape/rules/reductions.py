@@ -203,14 +203,18 @@ def shared_among(ties: Array, is_extreme: Array, dy: Array) -> Array:
 def _extreme_rule(y: Array, x: Array, function: str, axes: Axes, keepdims: bool) -> Pull:
     """Return a pull that shares the gradient evenly among equal extremes."""
     shape = kept_shape(x.shape, axes)
-    is_extreme = plain(x) == plain(y).reshape(shape)
+    is_extreme = widened(plain(x)) == widened(plain(y)).reshape(shape)
     counter = np.min_scalar_type(x.size // y.size) if x.nbytes >= SMALLEST else None  # int64 is three times as slow
     return lambda dy: shared_among(is_extreme.sum(axes, counter, keepdims=True), is_extreme, reshape(dy, shape))
 
 
-_extreme = primitive(
-    lambda x, function, axes, keepdims: getattr(x, function)(axis=axes, keepdims=keepdims), (_extreme_rule,)
-)
+def _compute_extreme(x: Array, function: str, axes: Axes, keepdims: bool) -> Array:
+    """Return the largest or the smallest elements. NumPy compares float32 many times as fast as half types."""
+    y = getattr(wide := widened(x), function)(axis=axes, keepdims=keepdims)
+    return y if wide is x else y.astype(x.dtype)
+
+
+_extreme = primitive(_compute_extreme, (_extreme_rule,))
 
 
 @implements(np.max, np.amax, (np.maximum, "reduce"))
