@@ -274,7 +274,8 @@ def _bordered(
 
     Without tiles, bfloat16 becomes float32 here, where each pixel comes up only once.
     """
-    if not any(before + after):
+    dtype = x.dtype if tiles_for(x) else np.dtype(np.float32)
+    if not any(before + after) and (dtype == x.dtype or rows.reach == 1):
         yield (slice(0, len(x)), slice(0, rows.height)), x
         return
     height, *row = (before[0] + x.shape[1] + after[0], before[1] + x.shape[2] + after[1], x.shape[3])
@@ -282,7 +283,7 @@ def _bordered(
     if height * math.prod(row) > LARGEST_WHOLE:
         band = min(band, max(BORDERED // math.prod(row), 4 * rows.reach) // rows.stride + 1)
         height = (band - 1) * rows.stride + rows.reach
-    padded = empty((math.ceil(len(x) / parts), height, *row), x.dtype if tiles_for(x) else np.float32)
+    padded = empty((math.ceil(len(x) / parts), height, *row), dtype)
     for start, first in product(range(0, len(x), len(padded)), range(0, rows.height, band)):
         images, part = slice(start, start + len(padded)), padded[: len(x) - start]
         kernels.pad(

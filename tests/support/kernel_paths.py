@@ -138,6 +138,8 @@ def forced(path, threads=1):
     called, before = set(), module.threads()
 
     class Recording:
+        __dict__ = kernels and vars(kernels)  # for a capture, which lists the kernels
+
         def __getattr__(self, name):
             called.add(name)
             return getattr(kernels, name)

@@ -34,7 +34,7 @@ HEALTHY = {
     "numa_nodes": [0],
     "quotas": [],
     "memory": {"what": "on n1", "free": 20 * GIB},
-    "kernels": {"path": "avx2", "why": "", "threads": 8},
+    "kernels": {"path": "avx2", "why": "", "threads": 8, "tiles": "", "wanted_tiles": ""},
     "blas": [{"name": "openblas", "version": "0.3.31", "threads": 8}],
     "thread_variables": {},
     "shared_room": {"free": 20 * GIB, "total": 24 * GIB},
@@ -183,7 +183,16 @@ FAULTS = [
         "to use the others too: mpirun --bind-to none, or SLURM's --cpus-per-task",
     ),
     (
-        "kernels", alone(kernels={"path": "numpy", "why": "the kernels are not compiled", "remedy": "get gcc"}), NOTE,
+        "kernels", alone(kernels={"path": "avx512", "why": "", "threads": 1, "tiles": "amx", "wanted_tiles": "amx"}),
+        OK, "avx512 (bf16 on amx), up to 1 thread", "",
+    ),
+    (
+        "kernels", alone(kernels={"path": "avx512", "why": "", "tiles": "", "wanted_tiles": "amx"}), NOTE,
+        "avx512; Linux refuses AMX, so bf16 is slower", "take Linux 5.16 or later",
+    ),
+    (
+        "kernels", alone(kernels={"path": "numpy", "why": "the kernels are not compiled", "remedy": "get gcc",
+                                  "tiles": ""}), NOTE,
         "numpy (the kernels are not compiled: steps take 1.4 to 2.6 times as long)",
         "get gcc",
     ),

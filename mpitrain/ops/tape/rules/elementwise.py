@@ -64,9 +64,8 @@ def _pooled(ufunc: np.ufunc) -> Function:
         if ufunc is np.absolute and a.dtype.kind == "c":
             return ufunc(*values)
         out = empty(a.shape if a.shape == b.shape else np.broadcast_shapes(a.shape, b.shape), a.dtype)
-        if is_half(a.dtype) and not (
-            ufunc is np.add and values[0].__class__ is values[1].__class__ and a.shape == b.shape
-        ):
+        is_plain_sum = ufunc is np.add and values[0].__class__ is values[1].__class__ and a.shape == b.shape
+        if is_half(a.dtype) and not is_plain_sum:
             apply_widened(ufunc, values, out)
             return out
         return add_into(values[0], values[1], out) if ufunc is np.add else ufunc(*values, out=out)
