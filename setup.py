@@ -110,7 +110,7 @@ def explain_failure(compiler: str, messages: list[str]) -> str:
         return f"the compiler {compiler} was not found\ninstall or load gcc or clang, or set CC to one"
     # The compiler may speak another language, or ask for a licence.
     faults = (line for line in messages if re.search(r"(?i)\berror\b|\bld: (?!warning)|Python\.h ?: ", line))
-    first = next(faults, messages[0])
+    first = min(faults, key=lambda line: "bfloat16_" in line, default=messages[0])  # the build goes on without tiles
     if "Python.h" in first:
         return "Python's headers are missing\ninstall them (python3-dev or python3-devel)"
     remedy = "check CC, CFLAGS and LDFLAGS (gcc from 8.5 on and clang work; pip install -v shows all messages)"

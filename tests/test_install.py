@@ -131,7 +131,7 @@ def test_without_a_compiler_it_installs_and_trains_and_says_what_is_lost(install
 def build_in_place(folder, source, **environment):
     """Run setup.py on sources that are empty but for module.c. Return its record of a failure, or None."""
     (folder / "kernels/native").mkdir(parents=True, exist_ok=True)
-    for name in ("threads", "executor", "wire", "calls"):
+    for name in ("threads", "executor", "wire", "calls", "bfloat16_tiles"):
         (folder / f"kernels/native/{name}.c").touch()
     (folder / "kernels/native/module.c").write_text(source)
     python(folder, ROOT / "setup.py", "build_ext", "--inplace", "--force", **environment)
@@ -157,6 +157,15 @@ def test_a_failed_build_leaves_its_reason_and_no_older_extension(tmp_path):
 @gate
 def test_it_builds_where_only_one_compiler_can_run_at_a_time(tmp_path):
     assert build_in_place(tmp_path, "", CC=f"flock --nonblock {tmp_path}/lock gcc") is None
+
+
+@gate
+def test_a_compiler_without_the_instructions_for_bfloat16_builds_the_rest(tmp_path):
+    shutil.copytree(ROOT / "kernels/native", tmp_path / "kernels/native", ignore=shutil.ignore_patterns("path_*"))
+    (tmp_path / "immintrin.h").write_text("#error no such instructions")
+    for name in ("threads", "executor", "wire", "calls"):
+        (tmp_path / f"kernels/native/{name}.c").write_text("")
+    assert build_in_place(tmp_path, "", CFLAGS="-I.") is None
 
 
 FREE_THREADED = """

@@ -20,13 +20,6 @@ static void activate(int activation, const float *x, const float *bias, float *y
     if (activation == GELU_EXACT) activate_by(GELU_EXACT, false, x, bias, y, slopes, count);
 }
 
-/* Do the same for bfloat16. Beside the arithmetic of all but ReLU, a choice for each vector costs little. */
-static void activate_bfloat16(int activation, const uint16_t *x, const float *bias, uint16_t *y, uint16_t *slopes,
-                              Size count) {
-    if (activation == RELU) activate_by(RELU, true, x, bias, y, NULL, count);
-    if (activation != RELU) activate_by(activation, true, x, bias, y, has_slope(activation) ? slopes : NULL, count);
-}
-
 static bool is_activation(int64_t number) { return IDENTITY <= number && number <= GELU_EXACT; }
 
 typedef struct {
@@ -40,8 +33,7 @@ static void bias_activation_work(const void *job, Size start, Size stop, void *s
         count = smaller(stop - start, width - start % width);
         const float *bias = p->bias.floats ? p->bias.floats + start % width : NULL;
         if (p->x.type == BFLOAT16) {
-            activate_bfloat16(p->activation.integer, p->x.halves + start, bias, p->y.halves + start,
-                              p->slope.halves ? p->slope.halves + start : NULL, count);
+            activate_by(RELU, true, p->x.halves + start, bias, p->y.halves + start, NULL, count);
         } else {
             activate(p->activation.integer, p->x.floats + start, bias, p->y.floats + start,
                      p->slope.floats ? p->slope.floats + start : NULL, count);
@@ -55,6 +47,12 @@ static const char *bias_activation(const void *arguments) {
     return run_tasks(bias_activation_work, p, p->x.size, GRAIN, 0);
 }
 
+/* Only ReLU reads bfloat16 itself. Beside the arithmetic of the others, pieces cost little. */
+static const char *call_bias_activation(const Kernel *kernel, const Argument *arguments) {
+    bool is_relu = ((const BiasActivation *)arguments)->activation.integer == RELU;
+    return (is_relu ? in_pieces_unless_bfloat16 : in_pieces)(kernel, arguments);
+}
+
 static const Kernel BIAS_ACTIVATION = {"bias_activation",
                                        bias_activation,
                                        {{"x", FLOATS | CUT, "rw"},
@@ -62,7 +60,7 @@ static const Kernel BIAS_ACTIVATION = {"bias_activation",
                                         {"y", FLOATS | CUT | WRITTEN, "rw"},
                                         {"slope", FLOATS | CUT | WRITTEN | OPTIONAL, "rw"},
                                         {"activation", INTEGER}},
-                                       in_pieces_unless_bfloat16};
+                                       call_bias_activation};
 
 typedef struct {
     Argument kept, dy, dx, activation;

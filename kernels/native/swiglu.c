@@ -30,8 +30,8 @@ INLINE void swiglu_by(bool half, int activation, const Swiglu *p, Size start, Si
 static void swiglu_work(const void *job, Size start, Size stop, void *scratch) {
     const Swiglu *p = job;
     if (p->activation.integer == SILU) BY_TYPE(p->x, swiglu_by, SILU, p, start, stop);
-    if (p->activation.integer == GELU) BY_TYPE(p->x, swiglu_by, GELU, p, start, stop);
-    if (p->activation.integer == GELU_EXACT) BY_TYPE(p->x, swiglu_by, GELU_EXACT, p, start, stop);
+    if (p->activation.integer == GELU) swiglu_by(false, GELU, p, start, stop);
+    if (p->activation.integer == GELU_EXACT) swiglu_by(false, GELU_EXACT, p, start, stop);
 }
 
 static const char *swiglu(const void *arguments) {
@@ -44,10 +44,16 @@ static const char *swiglu(const void *arguments) {
     return run_tasks(swiglu_work, p, p->x.shape[0], grain_of(width), 0);
 }
 
+/* Beside the arithmetic of a GELU, pieces cost little. */
+static const char *call_swiglu(const Kernel *kernel, const Argument *arguments) {
+    bool is_silu = ((const Swiglu *)arguments)->activation.integer == SILU;
+    return (is_silu ? in_pieces_unless_bfloat16 : in_pieces)(kernel, arguments);
+}
+
 static const Kernel SWIGLU = {"swiglu",
                               swiglu,
                               {{"x", FLOATS | CUT, "rw"},
                                {"dy", FLOATS | CUT | OPTIONAL, "rh"},
                                {"out", FLOATS | CUT | WRITTEN, "ro"},
                                {"activation", INTEGER}},
-                              in_pieces_unless_bfloat16};
+                              call_swiglu};
