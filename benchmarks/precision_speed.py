@@ -58,7 +58,7 @@ CONFIGS = {name: job.config for name, job in step_jobs.JOBS.items()} | {
     "gpt-384": gpt(2, 384, 6, 256, 4),
     "gpt-512": gpt(4, 512, 8, 512, 2),
     "gpt-768": gpt(4, 768, 12, 1024, 1),
-    "mlp-wide": Config(model="mlp", hidden=(2048, 2048, 2048), batch=512),
+    "mlp-wide": Config(model="mlp", hidden=(2048, 2048, 2048), batch=512, lr=0.01),
 }
 
 
