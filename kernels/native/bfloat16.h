@@ -63,10 +63,9 @@ typedef struct {
    its bits do not depend on its place. */
 typedef struct {
     const char *name;
-    Size cached;     /* numbers of a right factor that the second-level cache holds twice, beside the rest */
+    Size cached;     /* numbers of a right factor that the second-level cache holds beside the rest */
     Size deepest;    /* of a block of the factors */
     bool reads_rows; /* of a left factor that is not packed */
-    bool looks_far;  /* prefetches of the next block of the right factor gain more than they hold up its own loads */
     Packed (*pack)(const Lines *lines, bool is_right, PackedStep *to);
     void (*multiply)(const TileProduct *product);
     void (*begin)(void), (*end)(void);

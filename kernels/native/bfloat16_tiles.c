@@ -366,8 +366,8 @@ PRAGMA(GCC pop_options)
 static void nothing(void) {}
 
 /* Processors with AMX have a second-level cache of 2 MiB, and Zen 4 and 5 one of 1 MiB. */
-const Tiles AMX_TILES = {"amx", 320 << 10, 1536, true, false, pack, multiply_on_amx, begin_amx, end_amx};
-const Tiles VECTOR_TILES = {"avx512_bf16", 128 << 10, 768, false, true, pack, multiply_on_vectors, nothing, nothing};
+const Tiles AMX_TILES = {"amx", 320 << 10, 1536, true, pack, multiply_on_amx, begin_amx, end_amx};
+const Tiles VECTOR_TILES = {"avx512_bf16", 192 << 10, 768, false, pack, multiply_on_vectors, nothing, nothing};
 
 #ifndef PLAIN_INSTRUCTIONS
 

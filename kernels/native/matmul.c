@@ -210,7 +210,7 @@ static void look_at_results(const Product *p, const Block *block, Size row, Size
 }
 
 /* List what the tiles of a group of rows prefetch: the next group of a, and in the last groups of a block, the next
-   block of b. */
+   block of b. On the tiles of bfloat16 that block would only hold up their own loads. */
 static void plan_ahead(const Product *p, const Block *block, const Block *next, Size row, ProductScratch *scratch) {
     const Argument *a = &p->given->a, *b = &p->given->b;
     Ahead *ahead = &scratch->ahead;
@@ -228,8 +228,8 @@ static void plan_ahead(const Product *p, const Block *block, const Block *next, 
     } else if (is_one_run(&p->a_rows)) {
         look_at_runs(ahead, a, of_a->a + first, &p->a_depth, of_a->k, of_a->depth, count);
     }
-    Size last_rows = smaller(p->tiles ? 16 * STEP_LINES : 3 * GROUP_ROWS, block->end_row - block->first_row);
-    if (left - rows < last_rows && (!p->tiles || p->tiles->looks_far)) {
+    Size last_rows = smaller(3 * GROUP_ROWS, block->end_row - block->first_row);
+    if (left - rows < last_rows && !p->tiles) {
         Size runs = p->b_step == 1 ? next->depth : next->columns;
         Size from = runs - runs * smaller(left, last_rows) / last_rows, to = runs - runs * (left - rows) / last_rows;
         Axes columns = {1, {p->columns}, {p->b_step}, p->columns};
