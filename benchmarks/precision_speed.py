@@ -6,8 +6,8 @@
     python benchmarks/precision_speed.py bert smollm2 gpt --precision int16
 
 The jobs and PyTorch's settings are those of pretrained_speed.py and versus_torch.py; of its eager variants the fastest
-counts. On a processor with bfloat16 instructions, PyTorch also runs its forward and its loss under autocast. A name such
-as 3x320x5x200x3 is a GPT: layers, width, heads, positions and samples of a rank.
+counts. On a processor with bfloat16 instructions, PyTorch also runs its forward and its loss under autocast. A name
+such as 3x320x5x200x3 is a GPT: layers, width, heads, positions and samples of a rank.
 
 To measure another path than the processor's best, hold both sides to it:
 

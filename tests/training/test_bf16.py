@@ -125,7 +125,8 @@ def test_float32_gets_a_hint_if_large_products_take_its_time(tmp_path, monkeypat
     rows = list(zip(*np.ones((2, 128, 128), np.float32), strict=True))
     with forced(AMX):
         monkeypatch.setattr(summaries, "_faster_tiles", faster_tiles)
-        with mock.patch.object(native, "kernel_path", lambda path=native.kernel_path(): path._replace(tiles=tiles)):
+        path = native.kernel_path()._replace(tiles=tiles)
+        with mock.patch.object(native, "kernel_path", lambda: path):
             options = {"lr": 0.001, "global_batch": 128, "steps": 1, "precision": precision}
             with Trainer(SoloWorld(), nn.Linear(128, 128), NUMBERS, from_dataset(rows, rows), **options) as trainer:
                 summary = mpitrain.fit(trainer, tmp_path)

@@ -551,7 +551,8 @@ class Options(DataOptions, Subject):
         COMPUTATION,
         "fp32",
         "Type of the numbers in the model: fp32, int16 (large products on 16-bit integers, on CPUs), tf32 "
-        "(products on tensor cores, with cuda), bf16 or fp16. Parameters are kept in float32.",
+        "(products on tensor cores, with cuda), bf16 (the fastest with AMX or AVX-512 BF16) or fp16. "
+        "Parameters are kept in float32.",
         choices=PRECISIONS,
         interchangeable=INTERCHANGEABLE,
         keyword=True,
