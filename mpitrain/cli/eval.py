@@ -60,7 +60,7 @@ def eval(
     from mpitrain.cli.runs import newest_run
     from mpitrain.engines.agreement import agreed
     from mpitrain.engines.init import init
-    from mpitrain.inference.frozen_network import placement_of
+    from mpitrain.inference.frozen_network import in_precision, placement_of
     from mpitrain.inference.trained import sides_of_run, weights_of
     from mpitrain.models.task import with_digits
     from mpitrain.nn.predict import check_precision
@@ -99,6 +99,7 @@ def eval(
         for note in notes_of(samples) if other_data and world.rank == 0 else ():
             print(note, file=sys.stderr)
         weights, step = agreed(world, lambda: weights_of(run, found, best))
+        weights = in_precision(weights, precision)
         couples = schema is not None and schema.samples_in_row > 0  # then the score depends on the batch
         batch = found.origin.global_batch if couples else world.size
         sides, sharded = placement_of(world, weights.values(), own_device, mesh, trained_on)

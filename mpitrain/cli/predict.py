@@ -24,12 +24,12 @@ from mpitrain.data.wording import counted
 from mpitrain.device import Device
 from mpitrain.engines.agreement import agreed, from_rank_0
 from mpitrain.errors import UsageError
-from mpitrain.inference.frozen_network import FrozenNetwork, placement_of
+from mpitrain.inference.frozen_network import FrozenNetwork, in_precision, placement_of
 from mpitrain.inference.outputs.prediction_output import Answers, check_format, show
 from mpitrain.inference.trained import SavedNetwork, saved_network, sides_of_run
 from mpitrain.launch.environment import stdout_terminal
 from mpitrain.models import Pretrained
-from mpitrain.models.forecast import unrolled
+from mpitrain.models.forecast import check_resolution, unrolled
 from mpitrain.nn.predict import check_precision, pixels_in, samples_at_once
 from mpitrain.ops.product_precision import enough_samples
 from mpitrain.parallel.mesh import Mesh
@@ -106,7 +106,7 @@ def predict(
         for note in notes_of(samples) if world.rank == 0 else ():
             print(note, file=sys.stderr)
         warn_without_integers(world, precision)
-        weights = [array for one in readings for array in one.saved.weights.values()]
+        weights = [array for one in readings for array in in_precision(one.saved.weights, precision).values()]
         sides, sharded = placement_of(world, weights, own_device, mesh, sides_of_run(readings[0].saved.config))
         ranks = Mesh(world, **sides)
         members = [_member(one, ranks, sharded, own_device, precision) for one in readings]
@@ -227,7 +227,9 @@ def _member(reading: Reading, mesh: Mesh, sharded: bool, device: Device, precisi
     read = partial(reading.batch, may_trim=mesh.sides["data"] == mesh.world.size)  # other ranks expect one length
     model = unrolled(reading.saved.model, reading.schema.forecast)
     example = agreed(mesh.world, lambda: read(slice(0, 1)))
-    network = FrozenNetwork(model, reading.saved.weights, example.inputs, mesh, sharded, device, precision)
+    agreed(mesh.world, lambda: check_resolution(reading.schema.forecast, precision))
+    weights = in_precision(reading.saved.weights, precision)
+    network = FrozenNetwork(model, weights, example.inputs, mesh, sharded, device, precision)
     return Member(network, read, reading.in_own_unit)
 
 

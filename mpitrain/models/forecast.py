@@ -30,6 +30,9 @@ NORMALISED_RMSE = "normalised_rmse"
 GAIN = 0.3
 """The factor of a network's output, as a share of the usual change. So a new network begins near persistence."""
 
+LEAST_CHANGES = {"bf16": 2.0**-7, "fp16": 2.0**-10}
+"""The spacing of each half type at one standard deviation of a normalised field."""
+
 FIRST_GAIN = 0.1
 """Where the runs of 0.5.0 began to learn that factor, as a share of the variable's deviation."""
 
@@ -83,6 +86,18 @@ class FromPersistence(Module):
 
     def __call__(self, x: Array) -> Array:  # type: ignore[override]
         return _newest_targets(x, self._newest) + self.changes(x) * self.gain
+
+
+def check_resolution(forecast: Forecast | None, precision: str) -> None:
+    """Raise `UsageError` if a half `precision` would round away much of what a forecast's targets change in a step."""
+    if forecast is None or precision not in LEAST_CHANGES:
+        return
+    for target, channel, change in zip(forecast.targets, forecast.newest, forecast.changes, strict=False):
+        if channel is not None and 0 < change < LEAST_CHANGES[precision]:
+            raise UsageError(
+                f"--precision {precision}: {target} changes by {change:.2g} standard deviations in a step, which "
+                f"this type would round away; expected {LEAST_CHANGES[precision]:.2g} or more: use --precision fp32"
+            )
 
 
 def unrolled(network: Layer, forecast: Forecast | None) -> Layer:

@@ -102,6 +102,8 @@ def apply_widened(ufunc: np.ufunc, operands: Sequence[Any], out: np.ndarray) -> 
 
     NumPy's own loops for these types convert number by number, and take ten times as long. `out` is contiguous.
     """
+    if not out.size:
+        return
     arrays = [x for x in operands if isinstance(x, np.ndarray)]
     if all(x.shape == out.shape and x.flags.c_contiguous for x in arrays):
         operands, out = [x.reshape(-1) if isinstance(x, np.ndarray) else x for x in operands], out.reshape(-1)

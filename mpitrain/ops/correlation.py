@@ -76,12 +76,13 @@ def correlate(x: Array, weight: Array, window: Window, groups: int = 1, bias: Ar
 def input_gradient(dy: Array, weight: Array, window: Window, groups: int, shape: tuple[int, ...]) -> Array:
     """The gradient of x, of this shape, from that of the result; linear in dy, so also a transposed convolution."""
     kernels = _compiled_for(weight, groups, dy, transposed=True)
-    if not kernels and _is_widened(dy):
+    back = turned(window)
+    adds_border = window.mode != ZEROS and back is None  # which must not happen after the rounding
+    if (adds_border or not kernels) and _is_widened(dy):
         dx, weight = empty(shape, dy.dtype), widened(weight)
         for images in parts(max(dx, dy, key=np.size), WIDENED):
             cast(input_gradient(widened(dy[images]), weight, window, groups, dx[images].shape), dx[images])
         return dx
-    back = turned(window)
     if window.mode != ZEROS:
         if back is None:
             return _gradient_with_border(dy, weight, window, groups, shape)

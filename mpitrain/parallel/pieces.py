@@ -234,6 +234,18 @@ class Widened(LazyArray):
         return self.half.read(box).astype(np.float32)
 
 
+class Rounded(LazyArray):
+    """An array that is read in a half type."""
+
+    def __init__(self, wide: Any, dtype: np.dtype):
+        self.shape = wide.shape
+        self.dtype = dtype
+        self._wide = wide
+
+    def read(self, box: Box) -> np.ndarray:
+        return self._wide[box].astype(self.dtype)
+
+
 def unconverted(array: Any) -> Any:
     """Return the array of a half type that is behind a `Widened` one; others as they are."""
     return array.half if isinstance(array, Widened) else array

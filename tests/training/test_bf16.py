@@ -20,6 +20,7 @@ from mpitrain.models import CLASSES, NUMBERS, gpt
 from mpitrain.models.recipe import Size
 from mpitrain.ops.panels import Panels
 from mpitrain.parallel import SHARDED
+from mpitrain.parallel.frozen import FrozenWeights
 from mpitrain.training.loop import summary as summaries
 
 AMX, VECTORS = (name if name in TILES else f"{name} in plain C" for name in ("amx", "avx512_bf16"))
@@ -108,6 +109,11 @@ def test_large_arrays_on_the_tape_are_computed_in_float32_and_rounded_once(funct
     np.testing.assert_array_equal(found[0].value, function(x.astype(np.float32)).astype(bfloat16))
 
 
+def test_a_rank_without_samples_meets_a_large_table():
+    x, table = np.ones((0, 256, 384), bfloat16), np.ones((256, 384), bfloat16)
+    assert not mpitrain.grad(lambda table: (x + table).sum())(table).any()
+
+
 @pytest.mark.parametrize(
     ("tiles", "precision", "share", "hinted"),
     [
@@ -144,9 +150,15 @@ def test_eval_predict_and_generate(here, tmp_path, monkeypatch):
     loss = json.loads((tmp_path / "run/summary.json").read_text())["test_loss"]
     code, shown, _ = here("eval", "run", "--precision", "bf16")
     assert code == 0 and float(shown.partition("loss ")[2].partition(",")[0]) == pytest.approx(loss, rel=1e-3)
+    copies = []
+    monkeypatch.setattr(
+        FrozenWeights, "close", lambda self, close=FrozenWeights.close: copies.extend(self._copies) or close(self)
+    )
     for precision in ("fp32", "bf16"):
         assert here("predict", "run", "data.npz", "-o", f"{precision}.npy", "--precision", precision)[0] == 0
     assert 1e-4 < distance(*(np.load(tmp_path / f"{name}.npy") for name in ("bf16", "fp32"))) < 2e-2
+
+    assert copies and all(name.endswith("bias") for name in copies)  # the ranks of a node share the matrices
 
     made = []
     monkeypatch.setattr("mpitrain.inference.panel_weights.Panels", lambda *given: made.append(given) or Panels(*given))
@@ -157,3 +169,20 @@ def test_eval_predict_and_generate(here, tmp_path, monkeypatch):
         assert len(mpitrain.generate(tmp_path / precision, ["The "], max_new_tokens=5)) == 1
         expected = ("bfloat16", True) if precision == "bf16" else ("float32", False)
         assert {(matrix.dtype.name, on_tiles) for matrix, on_tiles in made} == {expected}
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(("speed", "refused"), [(0.002, True), (0.05, False)])
+def test_a_forecast_whose_changes_would_be_rounded_away_is_refused(here, tmp_path, speed, refused):
+    import xarray
+
+    time, (y, x) = np.arange(40), np.mgrid[:8, :8] * np.pi / 4
+    field = (285 + 10 * np.sin(x - speed * time[:, None, None]) * np.cos(y)).astype(np.float32)
+    hours = np.datetime64("2020-01-01", "ns") + time * np.timedelta64(1, "h")
+    xarray.Dataset({"T": (("time", "y", "x"), field)}, {"time": hours}).to_netcdf(tmp_path / "field.nc")
+    train = ("--data", "field.nc", "--lead", 1, "--target", "T", "--channels", 4, 4, "--steps", 1)
+    assert here(*train, "--folder", "run")[0] == 0
+    for command in (train, ("eval", "run"), ("predict", "run", "field.nc", "-o", "next.npy")):
+        code, _, said = here(*command, "--precision", "bf16")
+        assert code == (2 if refused else 0), said
+        assert said.endswith("would round away; expected 0.0078 or more: use --precision fp32\n") == refused

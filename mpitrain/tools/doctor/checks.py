@@ -188,7 +188,11 @@ def kernels(report: Report) -> Judgement:
     if slow := next((one for one in found if one["why"]), None):
         return NOTE, f"{paths} ({slow['why']}: {LOSS})", slow["remedy"]
     if any(one["tiles"] != one["wanted_tiles"] for one in found):
-        return NOTE, f"{paths}; Linux refuses AMX, so bf16 is slower", "take Linux 5.16 or later"
+        return (
+            NOTE,
+            f"{paths}; Linux refuses AMX, so bf16 is slower",
+            "it needs Linux 5.16, and no library with a small signal stack",
+        )
     threads = report.here["kernels"]["threads"]
     return OK, f"{paths}, up to {threads} thread{'s' if threads > 1 else ''}"
 

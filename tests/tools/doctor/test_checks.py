@@ -188,7 +188,7 @@ FAULTS = [
     ),
     (
         "kernels", alone(kernels={"path": "avx512", "why": "", "tiles": "", "wanted_tiles": "amx"}), NOTE,
-        "avx512; Linux refuses AMX, so bf16 is slower", "take Linux 5.16 or later",
+        "avx512; Linux refuses AMX, so bf16 is slower", "it needs Linux 5.16, and no library with a small signal stack",
     ),
     (
         "kernels", alone(kernels={"path": "numpy", "why": "the kernels are not compiled", "remedy": "get gcc",
