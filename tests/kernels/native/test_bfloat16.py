@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
-from kernel_cases import attending, convolution, modes, mostly_zeros, pairs, product
+from kernel_cases import attending, convolution, modes, pairs, product
 from kernel_paths import (
     LAYOUTS,
     PLAIN_TILES,
@@ -111,7 +111,7 @@ def test_bias_and_activation_in_the_same_pass(path, shape, activation):
 @pytest.mark.parametrize("layouts", [("plain", "plain"), ("transposed", "rows apart"), ("plain", "transposed")])
 def test_zeros_are_skipped_unless_tiles_are_faster(path, layouts):
     def compute(draw):
-        arrays = mostly_zeros(draw(131, 67)) * (np.arange(67) % 3 == 0), draw(67, 2083), draw(131, 2083)
+        arrays = draw(131, 67) * (np.arange(131 * 67).reshape(131, 67) % 8 == 0), draw(67, 2083), draw(131, 2083)
         return [matmul(*map(laid_out, arrays, (*layouts, "rows apart")), layouts[0] == "transposed")]
 
     assert assert_rounded_once(path, compute) == {"matmul" if tiles_of(path).name == "amx" else "sparse_matmul"}
