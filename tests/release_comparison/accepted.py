@@ -22,6 +22,11 @@ ACCEPTED = (
         "command-.*-lr-.*", "fresh: .*", "A typed rate is no longer scaled to the batch. Stored runs keep theirs."
     ),
     Accepted("combination-10", "fresh: .*", "Gossip takes longer steps with Adagrad. Stored runs keep their rule."),
+    Accepted(
+        "combination-03",
+        "fresh: trained predictions",
+        "bf16 rounds in other places. With experts, one token of 35 then differs by more than the tolerance.",
+    ),
 )
 
 GONE = ()

@@ -200,17 +200,22 @@ def shared_among(ties: Array, is_extreme: Array, dy: Array) -> Array:
     return where(is_extreme, _rounded(wide / np.maximum(ties, 1).astype(wide.dtype), dy), 0)
 
 
+def _comparable(x: Array) -> Array:
+    """Return a half-typed array of the host as float32, which NumPy compares many times as fast; others unchanged."""
+    return widened(x) if isinstance(x, np.ndarray) else x
+
+
 def _extreme_rule(y: Array, x: Array, function: str, axes: Axes, keepdims: bool) -> Pull:
     """Return a pull that shares the gradient evenly among equal extremes."""
     shape = kept_shape(x.shape, axes)
-    is_extreme = widened(plain(x)) == widened(plain(y)).reshape(shape)
+    is_extreme = _comparable(plain(x)) == _comparable(plain(y)).reshape(shape)
     counter = np.min_scalar_type(x.size // y.size) if x.nbytes >= SMALLEST else None  # int64 is three times as slow
     return lambda dy: shared_among(is_extreme.sum(axes, counter, keepdims=True), is_extreme, reshape(dy, shape))
 
 
 def _compute_extreme(x: Array, function: str, axes: Axes, keepdims: bool) -> Array:
-    """Return the largest or the smallest elements. NumPy compares float32 many times as fast as half types."""
-    y = getattr(wide := widened(x), function)(axis=axes, keepdims=keepdims)
+    """Return the largest or the smallest elements."""
+    y = getattr(wide := _comparable(x), function)(axis=axes, keepdims=keepdims)
     return y if wide is x else y.astype(x.dtype)
 
 
