@@ -189,7 +189,7 @@ def test_a_rank_that_diverges_is_named(tmp_path):
 WRONG = {
     "lokal": "--strategy lokal: expected sync, local, diloco, gossip, dpsgd, sgp, tracking, d2, quasi_global, "
     "relaysum, adpsgd, server, median or trimmed_mean",
-    "local(ever=3)": "--strategy local(ever=3): unknown parameter 'ever': it has every",
+    "local(ever=3)": "--strategy local(ever=3): unknown parameter 'ever': it has every, share",
     "local(every=x)": "--strategy local(every=x): every=x: expected a number such as 8",
     "local(every=0)": "--strategy local(every=0): every=0: expected 1 or more",
     "local(every": "--strategy local(every: expected a name, or a name and parameters such as local(every=8)",
