@@ -277,7 +277,8 @@ def attention(
         q_wide, k_wide, v_wide = (x.astype(wide) for x in (q, k, v))
         y, logsumexp = attention(q_wide, k_wide, v_wide, scale, causal, mask, variant)
         return y.astype(q.dtype), logsumexp
-    y, logsumexp = empty(q.shape, q.dtype), empty((batch, heads, queries), wide)
+    y = empty(q.shape, q.dtype)
+    logsumexp = empty((batch, heads, queries), wide)
     band = band_of(queries, k.shape[1], causal, variant)
     if kernels:
         settings = (_contiguous(mask), scale, *_for_kernels(band, variant), tiles_for(q))

@@ -106,7 +106,8 @@ def apply_widened(ufunc: np.ufunc, operands: Sequence[Any], out: np.ndarray) -> 
         return
     arrays = [x for x in operands if isinstance(x, np.ndarray)]
     if all(x.shape == out.shape and x.flags.c_contiguous for x in arrays):
-        operands, out = [x.reshape(-1) if isinstance(x, np.ndarray) else x for x in operands], out.reshape(-1)
+        operands = [x.reshape(-1) if isinstance(x, np.ndarray) else x for x in operands]
+        out = out.reshape(-1)
     step = max(1, WIDE_TILE * len(out) // out.size)
     results = empty((min(step, len(out)), *out.shape[1:]), np.float32)
 

@@ -126,7 +126,8 @@ def add_weight_gradient(
             gradient[...] = gradient + sums.swapaxes(2, 3) if adds else sums.swapaxes(2, 3)
         else:
             transposed = _by_group(windows, groups).transpose(0, 4, 5, 6, 1, 2, 3)
-            dy_part, out = _by_group(dy[part], groups), _by_group(total, groups)
+            dy_part = _by_group(dy[part], groups)
+            out = _by_group(total, groups)
             stacked_product(kernels, transposed, dy_part, out, accumulate=adds)
     if total is not gradient:
         cast(total, gradient)
