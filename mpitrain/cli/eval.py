@@ -52,7 +52,7 @@ def eval(
     eval_samples
         Score only this many samples; 0: all. Default: as the run did, and of other data all.
     device
-        Where to compute, in float32, whichever device has trained the run. cuda (or gpu): the GPUs of the nodes.
+        Where to compute, whichever device has trained the run. cuda (or gpu): the GPUs of the nodes.
     precision
         On CPUs, bf16 computes in bfloat16, and int16 computes large products on 16-bit integers. The run may have been
         trained in any precision.

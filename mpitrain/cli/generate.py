@@ -78,7 +78,7 @@ def generate(
     best
         Use the weights of the run's best evaluation, not its last ones.
     device
-        Where to compute, in float32, whichever device has trained the run. cuda (or gpu): the GPUs of the nodes.
+        Where to compute, whichever device has trained the run. cuda (or gpu): the GPUs of the nodes.
     """
     check_drawing({"--nbytes ": nbytes, "--top ": top, "--seed ": seed, "--temperature ": temperature})
     check_top_p("--top-p ", top_p)

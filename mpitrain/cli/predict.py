@@ -85,7 +85,7 @@ def predict(
     best
         Use the weights of the run's best evaluation, not its last ones.
     device
-        Where to compute, in float32, whichever device has trained the run. cuda (or gpu): the GPUs of the nodes.
+        Where to compute, whichever device has trained the run. cuda (or gpu): the GPUs of the nodes.
     precision
         On CPUs, bf16 computes in bfloat16, and int16 computes large products on 16-bit integers. The run may have been
         trained in any precision.
