@@ -4,7 +4,7 @@
 // Every number is read once and written once, 16 bytes at a time where rows and arrays lie on such boundaries
 // (`packed`, which the launch finds out), else one by one. A thread keeps to its columns and goes down the rows, so
 // that it reads its piece of the bias once. Blocks are two-dimensional: x over the columns of a row, y over rows.
-// Without a bias all numbers are one row.
+// Without a bias all numbers are one row. The backward has no rows, and its blocks have one dimension.
 
 #include "entry.cuh"
 #include "numbers.cuh"

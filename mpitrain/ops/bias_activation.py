@@ -123,9 +123,9 @@ def _backward_on_gpu(kept: Array, dy: Array, activation: str, out: Array) -> Non
     xp, count = namespace(dy), dy.size
     arrays = (xp.ascontiguousarray(kept), xp.ascontiguousarray(dy), out)
     packed = in_packs(count, *arrays)
-    grid, block = over_rows(units_of(count, dy, packed), 1, THREADS)
+    grid = -(-units_of(count, dy, packed) // THREADS)
     numbers = (*int32s(activation_number(activation), packed), *int64s(count))
-    launch(xp, "bias_activation.cu", f"activation_backward_{type_name(dy.dtype)}", grid, block, arrays + numbers)
+    launch(xp, "bias_activation.cu", f"activation_backward_{type_name(dy.dtype)}", grid, THREADS, arrays + numbers)
 
 
 @cache

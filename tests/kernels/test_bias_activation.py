@@ -58,6 +58,13 @@ def test_forward_and_backward(activation, dtype):
             close(found_dx.numbers(), dx)
 
 
+@pytest.mark.parametrize("count", [1, 7, 64, 512, 1028])
+def test_the_backward_in_place_multiplies_once(count):
+    dy = xp.asarray(np.ones(count, np.float32))
+    activation_backward(xp.asarray(np.full(count, 0.5, np.float32)), dy, "gelu", dy)
+    assert dy.get().tolist() == [0.5] * count
+
+
 @pytest.mark.parametrize("dtype", DTYPES)
 def test_swiglu(dtype):
     generator = np.random.default_rng(0)

@@ -13,12 +13,12 @@ from mock_cuda.interpreter.compiler import Compiler, UnknownInstruction
 GPUS = mock_cuda.gpus
 
 
-def run(body, *arrays, threads=32):
-    """Launch one block of a kernel whose parameters are `unsigned *a, *b, ...`, and return the arrays after it."""
+def run(body, *arrays, threads=32, blocks=1):
+    """Launch a kernel whose parameters are `unsigned *a, *b, ...`, and return the arrays after it."""
     parameters = ", ".join(f"unsigned *{name}" for name in "abcd"[: len(arrays)])
     text = f'extern "C" __global__ void k({parameters}) {{ const unsigned t = threadIdx.x; {body} }}'
     there = tuple(map(cupy.asarray, arrays))
-    cupy.RawKernel(text, "k")((1,), (threads,), there)
+    cupy.RawKernel(text, "k")((blocks,), (threads,), there)
     return [x.get() for x in there]
 
 
@@ -51,6 +51,7 @@ EXCHANGE = "__shared__ volatile unsigned s[64]; s[t] = t; {} a[t] = s[t ^ {}];"
         (EXCHANGE.format("", 1), "a race"),
         (EXCHANGE.format("__syncwarp();", 32), "a race"),
         (EXCHANGE.format("__syncthreads();", 32) + "s[t] = 0;", "a race"),
+        ("__shared__ unsigned s; if (t) atomicAdd(&s, 1); if (t == 63) a[0] = *(volatile unsigned *)&s;", "a race"),
         ("if (t % 2) a[t] = __shfl_xor_sync(~0u, t, 1); else __syncthreads();", "lanes that never come"),
         ("__trap();", "a trap"),
     ],
@@ -65,6 +66,55 @@ def test_a_wrong_kernel_fails_the_next_wait(body, fault):
 def test_a_barrier_orders_shared_memory(barrier, distance):
     (found,) = run(EXCHANGE.format(barrier, distance), np.zeros(64, np.uint32), threads=64)
     np.testing.assert_array_equal(found, np.arange(64) ^ distance)
+
+
+GLOBAL = "volatile unsigned *v = a; const unsigned i = 64 * blockIdx.x + t; "
+OF_GLOBAL_MEMORY = {
+    "two blocks write": "v[t] = 1;",
+    "two warps write": "v[i & ~32] = 1;",
+    "two lanes write": "v[i & ~1] = 1;",
+    "a byte of another's word": "v[i] = 1; ((volatile char *)a)[4 * (i ^ 32) + 3] = 1;",
+    "a read after a write": "v[i] = 1; b[i] = v[i ^ 32];",
+    "a write after reads": "b[i] = v[0]; if (i == 63) v[0] = 1;",
+    "a warp's barrier for two warps": "v[i] = 1; __syncwarp(); b[i] = v[i ^ 32];",
+    "a block's barrier for two blocks": "v[i] = 1; __syncthreads(); b[i] = v[i ^ 64];",
+    "a write after reads of two blocks": "b[i] = v[0]; __syncthreads(); if (!i) v[0] = 1;",
+    "a read after an atomic": "if (i) atomicAdd(a, 1); else b[0] = v[0];",
+    "an atomic after a write": "if (i == 64) v[0] = 1; else if (!i) atomicAdd(a, 1);",
+}
+
+
+@pytest.mark.parametrize("body", OF_GLOBAL_MEMORY.values(), ids=OF_GLOBAL_MEMORY)
+def test_a_race_in_global_memory_is_found(body):
+    with pytest.raises(cupy.cuda.runtime.CUDARuntimeError):
+        run(GLOBAL + body, *np.zeros((2, 128), np.uint32), threads=64, blocks=2)
+    assert "of the global memory" in str(GPUS.streams.faults.pop())
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        "v[i] = v[i] + 1; b[i] = v[i];",
+        "b[i] = v[0] + 1;",
+        "((volatile char *)a)[i] = 1; b[i] = 1;",
+        "v[i] = 1; __syncwarp(); b[i] = v[i ^ 1];",
+        "v[i] = 1; __syncthreads(); b[i] = v[i ^ 32];",
+        "atomicAdd(b + i / 2, 1); atomicAdd(b + 127 - i / 2, 0);",
+    ],
+)
+def test_ordered_uses_of_global_memory_are_no_race(body):
+    assert run(GLOBAL + body, *np.zeros((2, 128), np.uint32), threads=64, blocks=2)[1].sum() == 128
+
+
+@pytest.mark.parametrize("ids", [[0, 0], [0, *range(1, 300), 0]], ids=["of a warp", "of two blocks"])
+def test_repeated_indices_race_only_with_different_values(ids):
+    x, ids = cupy.zeros(300), cupy.asarray(ids)
+    x[ids] = 7
+    assert x[0] == 7
+    with pytest.raises(cupy.cuda.runtime.CUDARuntimeError):
+        x[ids] = cupy.arange(len(ids))
+        x.get()
+    assert "of the global memory" in str(GPUS.streams.faults.pop())
 
 
 # Tensor cores. The layouts are those of CUTLASS, in include/cute/atom: mma_traits_sm80.hpp and copy_traits_sm75.hpp.

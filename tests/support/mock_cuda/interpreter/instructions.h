@@ -352,10 +352,13 @@ INSTRUCTION(st, SPACES | VECTORS) {
     u64 at[WARP];
     if (find<M>(x, 0, LENGTH<M> * T::bits / 8, Access::write, at))
         for (int part = 0; part < LENGTH<M>; ++part)
-            for (u32 rest = x.active; rest;) {  // the lowest lane last: which one wins is undefined
-                const int lane = 31 - __builtin_clz(rest);
-                store<T>(at[lane] + part * T::bits / 8, x(2 + part, lane));
-                rest ^= 1u << lane;
+            for (u32 rest = x.active; rest; rest &= rest - 1) {
+                const int lane = __builtin_ctz(rest);
+                const u64 address = at[lane] + part * T::bits / 8;
+                if (!(repeating >> lane & 1))
+                    store<T>(address, x(2 + part, lane));
+                else if (__builtin_memcmp((const void *)address, &x(2 + part, lane), T::bits / 8))
+                    fail(Fault::global_race, lane, address - (u64)x.launch->bytes + x.launch->start);
             }
 }
 INSTRUCTION(atom, SPACES | _add | _min | _max | _and | _or | _xor | _exch | _cas) {  // `red` is the same, to no result

@@ -29,12 +29,16 @@ STEP = np.dtype(
     ],
     align=True,
 )
+SCATTER = "cupy_scatter_update"
+"""The kernel of CuPy's `x[ids] = values`. Its threads may write to one place, if they write the same value."""
+
 COUNTERS = ("instructions", "products")
 FAULTS = (
     None,
     "the address {:#x} is misaligned",
     "the address {:#x} is in no array",
     "a race for byte {} of the shared memory",
+    "a race for the address {:#x} of the global memory",
     "it waits for lanes that never come",
     "a trap",
 )
@@ -44,7 +48,7 @@ class Launch(ctypes.Structure):
     _fields_ = (
         ("shape", c_uint64 * 6),
         *((name, c_uint64) for name in ("start", "size", "bytes", "usable", "constants")),
-        *((name, c_uint64) for name in ("constant_size", "shared_size", "local_size", *COUNTERS)),
+        *((name, c_uint64) for name in ("constant_size", "shared_size", "local_size", "may_repeat", *COUNTERS)),
         *((name, c_uint64) for name in ("fault", "address", "thread", "step")),
     )
 
@@ -85,6 +89,7 @@ class Kernel:
             constants[offset : offset + size] = np.frombuffer(value, np.uint8)
         sizes = len(constants), self.static + dynamic, self._sizes["local"]
         launch = Launch(shape, memory.start, memory.size, memory.bytes, memory.usable, constants.ctypes.data, *sizes)
+        launch.may_repeat = self.name == SCATTER
         threads = shape[3] * shape[4] * shape[5]
         registers = np.empty((-(-threads // 32), len(self._values), 32), np.uint64)
         arrays = (array.ctypes for array in (self._steps, registers, self._values))

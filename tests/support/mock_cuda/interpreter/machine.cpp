@@ -2,10 +2,15 @@
 //
 // Each lane has its own place in the program. The lanes that are furthest behind go first, so lanes that took different
 // branches meet again. Blocks run last to first, and shared memory starts as NaN: a kernel may rely on neither.
+//
+// Two threads race if they use one byte, with no barrier between them, unless both read or both are atomic. No barrier
+// separates two blocks. That is checked in shared and in global memory, so a race is found whichever thread wins it.
 
 #include "machine.h"
 
+#include <array>
 #include <string.h>
+#include <unordered_map>
 
 enum class Kind : int { plain, collective, branch, block_barrier, warp_barrier, exit, trap };
 
@@ -21,53 +26,57 @@ struct Step {
 struct Warp {
     u32 alive, at_barrier, gathering;  // `gathering` lanes wait for the other members of a collective
     int places[WARP];
-    u64 last_barrier;
+    long long last_barrier;
 };
 
-// Who last used a byte of shared memory, and when. Time counts barriers.
+// Who last used a byte, and when. Time counts barriers, and is 0 for never. `thread` and `warp` may be SEVERAL.
 struct Use {
-    u64 time;
-    int thread;  // SEVERAL if more than one has read it
-    u32 warps;
+    long long time : 44, thread : 12, warp : 8;
 };
 
+using Uses = std::array<Use, 3>;  // of one byte, by `Access`
+
+constexpr u64 PAGE = 256;  // bytes of global memory; no aligned access crosses two
 constexpr int SEVERAL = -1, MOST_SHARED = 228 << 10, MOST_LOCAL = 16 << 10, MOST_THREADS = 1024, NOWHERE = 1 << 30;
 
+u32 repeating;
 static Launch *launch;
 static Warp warps[MOST_THREADS / WARP];
 static int warp;  // the one that runs
-static u64 now, last_barrier;
+static long long now, last_barrier, block_start;
 alignas(16) static u8 shared[MOST_SHARED], local[MOST_THREADS][MOST_LOCAL];
-static Use writes[MOST_SHARED], reads[MOST_SHARED];
+static Uses uses_of_shared[MOST_SHARED];                                // in this block
+static std::unordered_map<u64, std::array<Uses, PAGE>> uses_of_global;  // in this launch, by page
 
 static int lowest(u32 lanes) { return __builtin_ctz(lanes); }
 
-static bool fail(Fault fault, int lane, u64 address = 0) {
+bool fail(Fault fault, int lane, u64 address) {
     launch->fault = fault;
     launch->thread = warp * WARP + lane;
     launch->address = address;
     return false;
 }
 
+static bool is_of_earlier_block(const Use &use) { return use.time && use.time < block_start; }
+
 // Return whether no barrier separates an earlier use of a byte from this thread.
 static bool is_concurrent(const Use &use, int thread) {
-    if (use.time < last_barrier || use.thread == thread)
-        return false;
-    return use.warps != 1u << warp || use.time >= warps[warp].last_barrier;
+    if (use.time < last_barrier)
+        return is_of_earlier_block(use);
+    return use.thread != thread && (use.warp != warp || use.time >= warps[warp].last_barrier);
 }
 
-// Note an access to shared memory. Return false if it races with an earlier one.
-static bool note_use(u64 offset, u32 size, int thread, Access access) {
-    for (u64 byte = offset; byte < offset + size; ++byte) {
-        Use &read = reads[byte];
-        if (is_concurrent(writes[byte], thread) || (access != Access::read && is_concurrent(read, thread)))
-            return false;
-        if (access == Access::write)
-            writes[byte] = {now, thread, 1u << warp};
-        else if (access == Access::read && is_concurrent(read, thread))
-            read = {now, SEVERAL, read.warps | 1u << warp};
-        else if (access == Access::read)
-            read = {now, thread, 1u << warp};
+// Note an access to `size` bytes. Return false if it races with an earlier one.
+static bool note_use(Uses *bytes, u32 size, int thread, Access access) {
+    for (Uses *uses = bytes; uses < bytes + size; ++uses) {
+        for (const Access earlier : {Access::read, Access::write, Access::atomic})
+            if ((earlier != access || access == Access::write) && is_concurrent((*uses)[int(earlier)], thread))
+                return false;
+        Use &last = (*uses)[int(access)];
+        if (!is_concurrent(last, thread))
+            last = {now, thread, warp};
+        else if (!is_of_earlier_block(last))  // which stays concurrent after any barrier
+            last = {now, SEVERAL, last.warp == warp ? warp : SEVERAL};
     }
     return true;
 }
@@ -75,7 +84,7 @@ static bool note_use(u64 offset, u32 size, int thread, Access access) {
 static bool is_within(u64 offset, u32 size, u64 length) { return offset < length && size <= length - offset; }
 
 extern "C" bool resolve(u64 *addresses, u32 lanes, u32 size, Access access) {
-    for (; lanes; lanes &= lanes - 1) {
+    for (repeating = 0; lanes; lanes &= lanes - 1) {
         const int lane = lowest(lanes), thread = warp * WARP + lane;
         const u64 address = addresses[lane], global = address - launch->start;
         u8 *found;
@@ -83,10 +92,15 @@ extern "C" bool resolve(u64 *addresses, u32 lanes, u32 size, Access access) {
             return fail(Fault::misaligned, lane, address);
         if (is_within(global, size, launch->size) && launch->usable[global] && launch->usable[global + size - 1]) {
             found = launch->bytes + global;
+            Uses *uses = &uses_of_global[global / PAGE][global % PAGE];
+            if (launch->may_repeat && access == Access::write && is_concurrent((*uses)[int(access)], thread))
+                repeating |= 1u << lane;
+            else if (!note_use(uses, size, thread, access))
+                return fail(Fault::global_race, lane, address);
         } else if (is_within(address - SHARED_WINDOW, size, launch->shared_size)) {
             found = shared + (address - SHARED_WINDOW);
-            if (!note_use(address - SHARED_WINDOW, size, thread, access))
-                return fail(Fault::race, lane, address - SHARED_WINDOW);
+            if (!note_use(&uses_of_shared[address - SHARED_WINDOW], size, thread, access))
+                return fail(Fault::shared_race, lane, address - SHARED_WINDOW);
         } else if (is_within(address - LOCAL_WINDOW, size, launch->local_size)) {
             found = local[thread] + (address - LOCAL_WINDOW);
         } else if (is_within(address - CONSTANT_WINDOW, size, launch->constant_size) && access == Access::read) {
@@ -197,6 +211,7 @@ static void set_position(Register *xyz, int lane, u64 number, const u64 *shape) 
 // Run a kernel whose registers start with these `values`. `file` has space for those of all warps.
 extern "C" void run(Launch *given, const Step *steps, Register *file, const u64 *values, u64 count) {
     launch = given;
+    uses_of_global.clear();
     const int threads = launch->block[0] * launch->block[1] * launch->block[2], used = (threads + WARP - 1) / WARP;
     for (warp = 0; warp < used; ++warp) {
         Register *registers = file + warp * count;
@@ -213,7 +228,9 @@ extern "C" void run(Launch *given, const Step *steps, Register *file, const u64 
         }
     }
     for (u64 block = launch->grid[0] * launch->grid[1] * launch->grid[2]; block--;) {
+        block_start = ++now;
         memset(shared, 0xff, launch->shared_size);
+        memset(uses_of_shared, 0, launch->shared_size * sizeof(Uses));
         for (warp = 0; warp < used; ++warp) {
             const int lanes = threads - warp * WARP;
             warps[warp] = {lanes >= WARP ? ALL_LANES : (1u << lanes) - 1};

@@ -13,7 +13,7 @@ using Register = u64[WARP];  // its value in each lane of a warp
 // Generic addresses: those of the GPU's memory, and three windows above them. kernel.py has the same numbers.
 constexpr u64 SHARED_WINDOW = 1ull << 48, LOCAL_WINDOW = 2ull << 48, CONSTANT_WINDOW = 3ull << 48;
 
-enum class Fault : u64 { none, misaligned, outside, race, stuck, trap };
+enum class Fault : u64 { none, misaligned, outside, shared_race, global_race, stuck, trap };
 enum class Access { read, write, atomic };
 
 // One launch. `Launch` in kernel.py has the same fields.
@@ -24,6 +24,7 @@ struct Launch {
     u8 *usable;       // for each address, whether it belongs to an array
     u8 *constants;    // the kernel's arguments, then its tables
     u64 constant_size, shared_size, local_size;
+    u64 may_repeat;              // whether threads may race to write the same value into global memory
     u64 instructions, products;  // counted: instructions of warps, and mma among them
     Fault fault;
     u64 address, thread, step;  // of the fault
@@ -53,6 +54,10 @@ struct Lanes {
 
 // Check generic addresses of `size` bytes for some lanes, and replace them by the host's. Return false after a fault.
 extern "C" bool resolve(u64 *addresses, u32 lanes, u32 size, Access access);
+
+// The lanes of the last `resolve` whose write is a race unless it changes nothing; see `may_repeat`.
+extern u32 repeating;
+bool fail(Fault fault, int lane, u64 address = 0);
 
 // The first registers of every kernel.
 enum { TID = 0, NTID = 3, CTAID = 6, NCTAID = 9, LANEID = 12, CARRY = 13 };
