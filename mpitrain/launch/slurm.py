@@ -173,13 +173,30 @@ def _binding_gpus(environment: Mapping[str, str]) -> list[str]:
     controller, and the ranks deal them. --gpu-bind=none would not do: SLURM 22.05 then shows other jobs' GPUs, too.
     """
     for_each_task = "SLURM_GPUS_PER_TASK" in environment or "gpu" in environment.get("SLURM_TRES_PER_TASK", "")
-    if "SLURM_GPU_BIND" in environment or not (for_each_task or _tasks_per_gpu(environment)):
+    if _has_gpu_bind(environment) or not (for_each_task or _tasks_per_gpu(environment)):
         return []
     return [
         name
         for name in environment
         if re.fullmatch(r"SLURM_((GPUS|TRES)_PER_TASK|NTASKS_PER_(GPU|TRES)|TRES_BIND)", name)
     ]
+
+
+def _has_gpu_bind(environment: Mapping[str, str]) -> bool:
+    """Return whether the job has asked for a binding of GPUs, by --gpu-bind or --tres-bind.
+
+    From SLURM 23.11 on that is in SLURM_TRES_BIND, as in "gres/gpu:closest+gres/nic:closest". But so is the implicit
+    binding, and an option that says the same cannot be told from it. That is "per_task:N" for the GPUs of a task: of
+    all types, or before 25.05 of the first. Within a step it is also "single:N" for the tasks of a GPU.
+    """
+    of_task = environment.get("SLURM_TRES_PER_TASK", "").split(",")  # such as gres/gpu:a100=2; 23.11 has ":" for "="
+    counts = [re.split("[:=]", one)[-1] for one in of_task if re.match(r"gres/gpu\b", one)]
+    each = [int(count) if count.isdecimal() else 1 for count in counts]
+    implicit = {f"per_task:{sum(each)}", f"per_task:{sum(each[:1])}"}
+    if "SLURM_STEP_ID" in environment:
+        implicit.add(f"single:{_tasks_per_gpu(environment)}")
+    bindings = re.findall(r"gres/gpu:([^+]+)", environment.get("SLURM_TRES_BIND", ""))
+    return "SLURM_GPU_BIND" in environment or not implicit.issuperset(bindings)
 
 
 def _tasks_per_gpu(environment: Mapping[str, str]) -> int:

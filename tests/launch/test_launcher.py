@@ -169,6 +169,36 @@ def test_a_job_without_tasks_gets_a_rank_for_each_core(cpus, per_core, options):
     assert command == ("srun", "--mpi=pmi2", *options.split(), *PROGRAM)
 
 
+PER_TASK, PER_GPU, BIND = "SLURM_TRES_PER_TASK", "SLURM_NTASKS_PER_GPU", "SLURM_TRES_BIND"
+
+
+@pytest.mark.parametrize(
+    ("variables", "is_kept"),
+    [  # as in SLURM's src/common/slurm_opt.c, src/common/env.c and src/srun/launch.c
+        ({"SLURM_GPUS_PER_TASK": "1"}, False),
+        ({"SLURM_GPUS_PER_TASK": "1", "SLURM_GPU_BIND": "closest"}, True),
+        ({PER_TASK: "gres/gpu=1", BIND: "gres/gpu:per_task:1"}, False),
+        ({PER_TASK: "gres/gpu", BIND: "gres/gpu:per_task:1"}, False),
+        ({PER_TASK: "cpu:4,gres/gpu:a100:2", BIND: "gres/gpu:per_task:2"}, False),
+        ({PER_TASK: "gres/gpu:a100=1,gres/gpu:h100=2", BIND: "gres/gpu:per_task:1"}, False),
+        ({PER_TASK: "gres/gpu:a100=1,gres/gpu:h100=2", BIND: "gres/gpu:per_task:3"}, False),
+        ({PER_TASK: "gres/nic=3,gres/gpu=1", BIND: "gres/nic:per_task:3+gres/gpu:per_task:1"}, False),
+        ({PER_TASK: "gres/gpu=1", BIND: "gres/gpu:map_gpu:3,2,1,0"}, True),
+        ({PER_TASK: "gres/gpu=1", BIND: "gres/gpu:none"}, True),
+        ({PER_TASK: "gres/gpu=1", BIND: "gres/gpu:verbose,per_task:1"}, True),
+        ({PER_TASK: "gres/gpu=2", BIND: "gres/gpu:per_task:1"}, True),
+        ({PER_TASK: "gres/gpu=1,gres/nic=1", BIND: "gres/gpu:closest+gres/nic:per_task:1"}, True),
+        ({PER_GPU: "2"}, False),
+        ({PER_GPU: "2", BIND: "gres/gpu:single:2"}, True),
+        ({PER_GPU: "2", BIND: "gres/gpu:single:2", "SLURM_STEP_ID": "0"}, False),
+        ({PER_GPU: "2", BIND: "gres/gpu:mask:0x3,0xc", "SLURM_STEP_ID": "0"}, True),
+    ],
+)
+def test_srun_keeps_only_a_binding_of_gpus_that_the_job_has_asked_for(variables, is_kept):
+    omitted = set(slurm.srun(JOB | variables, "pmix", 6, None)) & set(variables)
+    assert omitted == (set() if is_kept else set(variables) - {"SLURM_STEP_ID"})
+
+
 def test_more_ranks_than_tasks_share_their_cpus():
     job = JOB | {"SLURM_CPUS_PER_TASK": "2", "SLURM_JOB_CPUS_PER_NODE": "6(x2)"}
     assert "--cpus-per-task=1" in plan(job, machine(MPICH, slurm_kinds=["pmi2"]), 12, PROGRAM).command
