@@ -1,6 +1,7 @@
 """Where arrays live: the CPU, a CUDA device through CuPy, or the emulated device, which is the CPU in CuPy's guise."""
 
 import re
+from contextlib import suppress
 from dataclasses import dataclass
 from importlib import import_module
 from types import ModuleType
@@ -9,11 +10,19 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.base.array import Array
+from mpitrain.base.native import cublas_version
 from mpitrain.errors import UsageError
 
 NAMES = ("cpu", "cuda", "emulated")
 TF32 = 80  # compute capability
-_OLDEST_OF_CUDA_13 = 75  # compute capability
+_OLDEST_OF_CUDA_13, _BLACKWELL = 75, 100  # compute capabilities
+_OLD_DRIVER, _UNAVAILABLE = 35, 46  # cudaErrorInsufficientDriver and cudaErrorDevicesUnavailable
+_COMPUTE_MODE, _EXCLUSIVE = 20, 3  # cudaDevAttrComputeMode and cudaComputeModeExclusiveProcess
+
+# CuPy prefers NVIDIA's wheels of CUDA 13 to all others, so they must go. PyTorch requires them from 2.11 on.
+_TAKE_CUDA_12 = (
+    "in a new environment, pip install 'mpitrain[cuda12]' 'cupy-cuda12x[ctk]', with 'torch<2.11' if you need PyTorch"
+)
 
 
 class Memory(NamedTuple):
@@ -105,7 +114,7 @@ def find(name: str, local_rank: int = 0) -> Device:
     """The device of a rank that is `local_rank`-th on its node; on a node of many GPUs ranks take turns at them.
 
     Makes a GPU the current device of this thread. UsageError, one line, for an unknown name, without CuPy,
-    without a GPU, and for a GPU that is too old for CuPy's CUDA.
+    without a GPU, for one that admits no further process, and if the GPU, the driver and CUDA's libraries do not fit.
     """
     if name == "cpu":
         return Device(name, np)
@@ -117,14 +126,59 @@ def find(name: str, local_rank: int = 0) -> Device:
         raise UsageError(f"no device {name!r}: expected one of {', '.join(NAMES)}")
     cupy = _cupy()
     index = local_rank % _gpus(cupy)
-    cupy.cuda.Device(index).use()
+    _use(cupy, index)
     capability = int(cupy.cuda.Device(index).compute_capability)
     if capability < _OLDEST_OF_CUDA_13 and cupy.cuda.runtime.runtimeGetVersion() >= 13000:
         raise UsageError(
             f"GPU {index} has compute capability {capability / 10}, but CUDA 13 needs 7.5 or later; "
             f"pip uninstall cupy-cuda13x nvidia-nccl-cu13, then pip install 'mpitrain[cuda12]'"
         )
+    _check_libraries(cupy, index, capability)
     return Device(name, cupy, index)
+
+
+def _use(cupy: Any, index: int) -> None:
+    """Make a GPU the current one. Only a trial shows whether an exclusive one is free, or is shared through MPS."""
+    runtime = cupy.cuda.runtime
+    try:
+        cupy.cuda.Device(index).use()
+    except runtime.CUDARuntimeError as error:
+        if error.status != _UNAVAILABLE or runtime.deviceGetAttribute(_COMPUTE_MODE, index) != _EXCLUSIVE:
+            raise
+        raise UsageError(
+            f"GPU {index} is in exclusive mode, and another process has it; start one rank a GPU, or all ranks in one "
+            f"process by --virtual, or share the GPU through NVIDIA's MPS"
+        ) from None
+
+
+def _check_libraries(cupy: Any, index: int, capability: int) -> None:
+    """Raise `UsageError` if the GPU or the driver cannot work with the NVRTC or the cuBLAS that CuPy finds.
+
+    These need not be of CuPy's own CUDA: it takes whichever another package has installed.
+    """
+    try:
+        nvrtc = cupy.cuda.nvrtc.getVersion()
+    except RuntimeError:
+        raise UsageError(
+            "device cuda finds no NVRTC; load the cluster's CUDA module, or install CuPy with its extra [ctk]"
+        ) from None
+    majors, driver = {"NVRTC": nvrtc[0]}, cupy.cuda.runtime.driverGetVersion()
+    with suppress(UsageError):  # collectives need no cuBLAS, and the first product says that it is missing
+        majors["cuBLAS"] = int(cublas_version().partition(".")[0])
+    gpu = f"GPU {index} has compute capability {capability / 10}"
+    newest = 12 if capability < _OLDEST_OF_CUDA_13 else driver // 1000
+    if too_new := [f"{library} {major}" for library, major in majors.items() if major > newest]:
+        reason = f"{gpu}, which needs CUDA 12" if capability < _OLDEST_OF_CUDA_13 else _describe_driver(driver)
+        raise UsageError(f"CuPy has loaded {' and '.join(too_new)}, but {reason}; {_TAKE_CUDA_12}")
+    if capability >= _BLACKWELL and nvrtc < (12, 8):
+        raise UsageError(
+            f"CuPy has loaded NVRTC {nvrtc[0]}.{nvrtc[1]}, but {gpu}, which needs 12.8 or later; "
+            f"pip install --upgrade 'cupy-cuda{cupy.cuda.runtime.runtimeGetVersion() // 1000}x[ctk]'"
+        )
+
+
+def _describe_driver(version: int) -> str:
+    return f"the driver supports only CUDA {version // 1000}.{version % 1000 // 10}"
 
 
 def visible_gpus() -> list[str]:
@@ -149,6 +203,13 @@ def _gpus(cupy: Any) -> int:
     try:
         count = int(cupy.cuda.runtime.getDeviceCount())
     except cupy.cuda.runtime.CUDARuntimeError as error:
+        # Without any driver the error is the same, and the version is 0.
+        if getattr(error, "status", None) == _OLD_DRIVER and (driver := cupy.cuda.runtime.driverGetVersion()):
+            otherwise = f", or, {_TAKE_CUDA_12}" if driver >= 12000 else ""
+            raise UsageError(
+                f"{_describe_driver(driver)}, and is too old for this CuPy (cudaErrorInsufficientDriver); "
+                f"update the driver{otherwise}"
+            ) from None
         raise UsageError(f"device cuda finds no GPU: {_first_line(error)}; {mend}") from None
     if count == 0:
         raise UsageError(f"device cuda finds no GPU: CUDA counts 0 devices; {mend}")

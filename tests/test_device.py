@@ -13,34 +13,53 @@ from mpitrain.errors import UsageError
 from mpitrain.ops import emulated
 
 NO_GPU = "nvidia-smi shows whether there is one; --device cpu needs none"
+CUDA_12 = (
+    "in a new environment, pip install 'mpitrain[cuda12]' 'cupy-cuda12x[ctk]', with 'torch<2.11' if you need PyTorch"
+)
 
 
 class CUDARuntimeError(RuntimeError):
-    pass
+    def __init__(self, text, status):
+        super().__init__(text)
+        self.status = status
+
+
+OLD_DRIVER = CUDARuntimeError("cudaErrorInsufficientDriver: no driver\nmore", 35)
 
 
 @pytest.fixture
 def cupy(monkeypatch):
-    """A CuPy that counts `count` GPUs (an error raises) and knows which it was told to use."""
+    """A CuPy that knows which GPU it was told to use. Its attributes are what CUDA answers; an error is raised."""
     stand_in = ModuleType("cupy")
-    stand_in.used, stand_in.capability = [], "90"
+    vars(stand_in).update(used=[], count=1, capability="90", use=None, mode=0)
+    vars(stand_in).update(runtime=13000, driver=13000, nvrtc=(13, 0), cublas="13.1.0")
 
-    def count():
-        if isinstance(stand_in.count, Exception):
-            raise stand_in.count
-        return stand_in.count
+    def answer(name):
+        def call(*arguments):
+            if isinstance(value := getattr(stand_in, name), Exception):
+                raise value
+            return value
+
+        return call
 
     properties = {0: {"uuid": b"\x01\xff"}, 1: {"uuid": b"\x02\xff"}}
     stand_in.cuda = SimpleNamespace(
         runtime=SimpleNamespace(
-            CUDARuntimeError=CUDARuntimeError, getDeviceCount=count, getDeviceProperties=properties.get
+            CUDARuntimeError=CUDARuntimeError,
+            getDeviceCount=answer("count"),
+            getDeviceProperties=properties.get,
+            deviceGetAttribute=answer("mode"),
+            runtimeGetVersion=answer("runtime"),
+            driverGetVersion=answer("driver"),
         ),
+        nvrtc=SimpleNamespace(getVersion=answer("nvrtc")),
         Device=lambda index: SimpleNamespace(
-            use=lambda: stand_in.used.append(index),
+            use=lambda: answer("use")() or stand_in.used.append(index),
             pci_bus_id=f"0000:{index}1:00.0",
             compute_capability=stand_in.capability,
         ),
     )
+    monkeypatch.setattr("mpitrain.device.cublas_version", answer("cublas"))
     monkeypatch.setitem(sys.modules, "cupy", stand_in)
     return stand_in
 
@@ -76,14 +95,84 @@ def test_ranks_take_turns_at_the_gpus_of_a_node(cupy, local_rank, index):
     assert find("cuda", local_rank).identity() == ("0000:01:00.0 01ff", "0000:11:00.0 02ff")[index]
 
 
-def test_a_v100_needs_cuda_12(cupy):
-    def found(capability, version):
-        cupy.count, cupy.capability, cupy.cuda.runtime.runtimeGetVersion = 1, capability, lambda: version
-        return find("cuda")
+OF_CUDA_12 = {"runtime": 12090, "driver": 12040, "nvrtc": (12, 9), "cublas": "12.9.1"}
 
-    assert found("70", 12090) == found("75", 13000) == found("120", 13000) == Device("cuda", cupy)
-    with pytest.raises(UsageError, match=r"capability 7.0, but CUDA 13 needs 7.5 or later; .* 'mpitrain\[cuda12\]'"):
-        found("70", 13000)
+
+@pytest.mark.parametrize(
+    "answers",
+    [
+        OF_CUDA_12,  # within a major version, a driver may be older than the libraries
+        OF_CUDA_12 | {"capability": "70", "driver": 13000},
+        OF_CUDA_12 | {"capability": "100", "driver": 12080, "nvrtc": (12, 8)},
+        {"capability": "75"},
+        {"capability": "120"},
+        {"runtime": 12090},
+        {"nvrtc": (12, 4), "cublas": "12.4.5"},
+        {"cublas": UsageError("device cuda finds no cuBLAS")},
+        {"mode": 3},
+    ],
+)
+def test_a_gpu_is_taken_with_any_libraries_that_it_and_its_driver_can_run(cupy, answers):
+    vars(cupy).update(answers)
+    assert find("cuda") == Device("cuda", cupy)
+
+
+@pytest.mark.parametrize(
+    ("answers", "line"),
+    [
+        (
+            {"capability": "70"},
+            "GPU 0 has compute capability 7.0, but CUDA 13 needs 7.5 or later; "
+            "pip uninstall cupy-cuda13x nvidia-nccl-cu13, then pip install 'mpitrain[cuda12]'",
+        ),
+        (
+            {"capability": "70", "runtime": 12090},
+            "CuPy has loaded NVRTC 13 and cuBLAS 13, but GPU 0 has compute capability 7.0, which needs CUDA 12; "
+            + CUDA_12,
+        ),
+        (
+            OF_CUDA_12 | {"nvrtc": (13, 0)},
+            f"CuPy has loaded NVRTC 13, but the driver supports only CUDA 12.4; {CUDA_12}",
+        ),
+        (
+            OF_CUDA_12 | {"cublas": "13.1.0"},
+            f"CuPy has loaded cuBLAS 13, but the driver supports only CUDA 12.4; {CUDA_12}",
+        ),
+        (
+            {"capability": "100", "nvrtc": (12, 6)},
+            "CuPy has loaded NVRTC 12.6, but GPU 0 has compute capability 10.0, which needs 12.8 or later; "
+            "pip install --upgrade 'cupy-cuda13x[ctk]'",
+        ),
+        (
+            {"nvrtc": RuntimeError('Failure finding "libnvrtc.so"')},
+            "device cuda finds no NVRTC; load the cluster's CUDA module, or install CuPy with its extra [ctk]",
+        ),
+        (
+            {"count": OLD_DRIVER, "driver": 12040},
+            "the driver supports only CUDA 12.4, and is too old for this CuPy (cudaErrorInsufficientDriver); "
+            f"update the driver, or, {CUDA_12}",
+        ),
+        (
+            {"count": OLD_DRIVER, "driver": 11080},
+            "the driver supports only CUDA 11.8, and is too old for this CuPy (cudaErrorInsufficientDriver); "
+            "update the driver",
+        ),
+    ],
+)
+def test_a_gpu_a_driver_and_libraries_that_do_not_fit(cupy, answers, line):
+    vars(cupy).update(answers)
+    assert refused(find, "cuda") == line
+
+
+def test_a_gpu_that_is_unavailable_is_refused_only_in_exclusive_mode(cupy):
+    cupy.use = CUDARuntimeError("cudaErrorDevicesUnavailable", 46)
+    with pytest.raises(CUDARuntimeError):
+        find("cuda")
+    cupy.mode = 3
+    assert refused(find, "cuda") == (
+        "GPU 0 is in exclusive mode, and another process has it; start one rank a GPU, or all ranks in one process by "
+        "--virtual, or share the GPU through NVIDIA's MPS"
+    )
 
 
 def test_no_cupy(monkeypatch):
@@ -97,12 +186,12 @@ def test_no_cupy(monkeypatch):
 @pytest.mark.parametrize(
     ("count", "what"),
     [
-        (CUDARuntimeError("cudaErrorInsufficientDriver: no driver\nmore"), "cudaErrorInsufficientDriver: no driver"),
+        (OLD_DRIVER, "cudaErrorInsufficientDriver: no driver"),
         (0, "CUDA counts 0 devices"),
     ],
 )
 def test_no_gpu(cupy, count, what):
-    cupy.count = count
+    vars(cupy).update(count=count, driver=0)
     assert refused(find, "cuda") == f"device cuda finds no GPU: {what}; {NO_GPU}"
 
 

@@ -6,12 +6,14 @@ Libraries reword such errors, or lose their numbers. So any error that a machine
 import re
 import zlib
 from collections.abc import Iterator
+from contextlib import suppress
 from errno import errorcode
 
 from mpitrain.base.messages.escaping import visible
 from mpitrain.base.process.ownership import Owner, owner_of, package_of
 from mpitrain.errors import UsageError, causes_of
 from mpitrain.launch.attempt import current_attempt
+from mpitrain.launch.library import answer
 from mpitrain.launch.lifeline import tell
 
 FOLDER_GONE = "the folder is gone"
@@ -24,13 +26,16 @@ OF_OUR_FILES = OF_THE_SYSTEM | {"EROFS": "disk", FOLDER_GONE: "disk"}  # we have
 
 OF_LIBRARIES = {
     "here": (
-        r"cudaError(ECCUncorrectable|NvlinkUncorrectable|Contained|DevicesUnavailable|NoDevice|Unknown)\b"
-        r"|CUDA_ERROR_(ECC_UNCORRECTABLE|NVLINK_UNCORRECTABLE|CONTAINED|DEVICE_UNAVAILABLE|NO_DEVICE|UNKNOWN)\b"
+        r"cudaError(ECCUncorrectable|NvlinkUncorrectable|Contained|NoDevice|Unknown)\b"
+        r"|CUDA_ERROR_(ECC_UNCORRECTABLE|NVLINK_UNCORRECTABLE|CONTAINED|NO_DEVICE|UNKNOWN)\b"
         r"|uncorrectable (ECC|NVLink) error|CUDA error: unknown error|GPU is lost"
     ),
     "elsewhere": r"NCCL_ERROR_(SYSTEM|REMOTE)_ERROR|nccl(System|Remote)Error",
 }
 """What CuPy, PyTorch and NVML say, by cause. A bad address or a failed launch is missing: programs cause those, too."""
+
+UNAVAILABLE = r"cudaErrorDevicesUnavailable|CUDA_ERROR_DEVICE_UNAVAILABLE"
+"""What they say of a broken GPU, but also of a sound one in exclusive mode that another process has."""
 
 STEP = [0]
 """The steps that the latest training of this process has done: a part of the place of an error."""
@@ -49,7 +54,16 @@ def cause_of(error: BaseException | None) -> str:
         elif isinstance(one, RuntimeError) or type(one).__name__.startswith("NVML"):
             for cause in (cause for cause, pattern in OF_LIBRARIES.items() if re.search(pattern, str(one))):
                 return cause
+            if re.search(UNAVAILABLE, str(one)) and not _has_exclusive_gpu():
+                return "here"
     return ""
+
+
+def _has_exclusive_gpu() -> bool:
+    """Return whether the driver says that a GPU of this host admits only one process."""
+    with suppress(UsageError):
+        return "Exclusive" in answer("nvidia-smi", "--query-gpu=compute_mode", "--format=csv,noheader")[1]
+    return False
 
 
 def _chain(error: BaseException | None) -> Iterator[BaseException]:

@@ -116,6 +116,51 @@ def test_a_training_says_that_ranks_share_a_gpu_and_predictions_stay_clean(pytho
     assert all(map(str.isdigit, run("predict", "run", "images.npz", "--device", "cuda")))
 
 
+ONE_STEP = (*MLP.split(), "--steps", 1, "--device", "cuda")
+
+
+@pytest.mark.parametrize(
+    ("mock", "words"),
+    [
+        pytest.param(
+            "cuda=129 driver=129", "NVRTC 13 and cuBLAS 13, but the driver supports only CUDA 12.9", marks=gate
+        ),
+        ("cuda=129 capability=70", "NVRTC 13 and cuBLAS 13, but GPU 0 has compute capability 7.0"),
+        ("driver=124", "the driver supports only CUDA 12.4, and is too old"),
+    ],
+)
+def test_versions_that_do_not_fit_get_one_line(python, tmp_path, mock, words):
+    write_tiny_data(tmp_path)
+    code, _, errors = python(0, "-m", "mock_cuda", "-m", "mpitrain", *ONE_STEP, MOCK_CUDA=f"computes=0 {mock}")
+    assert (code, errors.count("\n")) == (2, 1) and words in errors and "mpitrain[cuda12]" in errors, errors
+
+
+@pytest.mark.parametrize("options", [(), ("--survive",)])
+def test_ranks_that_share_an_exclusive_gpu_get_one_line(python, tmp_path, options):
+    write_tiny_data(tmp_path)
+    command = "-m", "mock_cuda", "-m", "mpitrain", "run", "-n", 2, *options, *ONE_STEP, "--folder", "run"
+    code, out, errors = python(0, *command, MOCK_CUDA="computes=0 gpus=1 exclusive=1")
+    assert (code, errors.count("GPU 0 is in exclusive mode"), "Traceback" in errors) == (2, 1, False), errors
+    assert "again" not in out + errors
+
+
+@pytest.mark.parametrize(
+    ("ranks", "mock", "options"), [(2, "gpus=2", ()), (2, "gpus=1 mps=1", ()), (0, "gpus=1", ("--virtual", 2))]
+)
+def test_each_remedy_for_exclusive_gpus_trains(python, tmp_path, ranks, mock, options):
+    write_tiny_data(tmp_path)
+    command = "-m", "mock_cuda", "-m", "mpitrain", *ONE_STEP, *options
+    code, _, errors = python(ranks, *command, MOCK_CUDA=f"exclusive=1 {mock}")
+    assert (code, errors) == (0, "")
+
+
+def test_the_ranks_of_the_doctor_ask_different_gpus(python, tmp_path):
+    from mpitrain.tools.doctor.facts import ASK_CUPY
+
+    code, _, errors = python(2, "-m", "mock_cuda", "-c", ASK_CUPY, MOCK_CUDA="exclusive=1 gpus=2")
+    assert (code, sorted(path.name for path in tmp_path.glob("*.lock"))) == (0, ["gpu0.lock", "gpu1.lock"]), errors
+
+
 def test_pretended_nodes_share_the_gpus_of_their_host(on_cupy):
     placed = on_cupy(3, "placed", "all", MOCK_CUDA="gpus=2", MPITRAIN_RANKS_PER_NODE="1")
     assert said(placed) == [[[0, 1, 0], "staged"]]
@@ -166,6 +211,16 @@ def test_doctor_names_the_extra_for_a_v100(python):
         "GPU 0 has compute capability 7.0, but CUDA 13 needs 7.5 or later",
         "pip uninstall cupy-cuda13x nvidia-nccl-cu13, then pip install 'mpitrain[cuda12]'",
     )
+
+
+def test_doctor_says_that_a_driver_is_too_old(python):
+    from mpitrain.tools.doctor.checks import gpu
+    from mpitrain.tools.doctor.facts import ASK_CUPY
+
+    _, _, errors = python(0, "-m", "mock_cuda", "-c", ASK_CUPY, MOCK_CUDA="driver=124")
+    facts = {"gpu": "NVIDIA A100", "cupy": None, "faults": {"cupy": errors.splitlines()[-1]}}
+    verdict, text, remedy = gpu(SimpleNamespace(here=facts))
+    assert verdict == "FAIL" and "CUDA 12.4, and is too old" in text and remedy.startswith("update the driver")
 
 
 @pytest.mark.skipif(shutil.which("nvidia-smi") is not None, reason="this machine has a GPU")

@@ -29,13 +29,15 @@ SECONDS = 20.0
 THREAD_VARIABLES = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")
 
 ASK_CUPY = """
-import json
+import json, os
 import cupy
 from cupy.cuda import runtime
 from mpitrain.device import find
+from mpitrain.launch.environment import environment_rank
+launched = environment_rank(os.environ)
+find("cuda", launched.rank if launched else 0)  # all ranks ask at once, and a GPU may admit only one process
 count = runtime.getDeviceCount()
 names = {runtime.getDeviceProperties(number)["name"].decode() for number in range(count)}
-find("cuda")
 assert float(cupy.ones(3).sum()) == 3
 facts = {"count": count, "names": sorted(names), "version": cupy.__version__, "nccl": None, "nccl_fault": ""}
 try:

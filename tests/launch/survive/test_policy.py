@@ -208,3 +208,12 @@ def raised_from(cause, link="__cause__"):
 )
 def test_errors_that_only_a_machine_causes(error, cause):
     assert cause_of(error) == cause
+
+
+@pytest.mark.parametrize(("mode", "cause"), [("Exclusive_Process", ""), ("Default", "here"), (None, "here")])
+def test_a_busy_gpu_is_no_fault_of_its_machine_in_exclusive_mode(mode, cause, tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", str(tmp_path))
+    if mode:
+        (tmp_path / "nvidia-smi").write_text(f"#!/bin/sh\necho {mode}\n")
+        (tmp_path / "nvidia-smi").chmod(0o755)
+    assert cause_of(RuntimeError("cudaErrorDevicesUnavailable: CUDA-capable device(s) is/are busy")) == cause

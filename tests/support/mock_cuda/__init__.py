@@ -27,7 +27,17 @@ from mock_cuda.linking import address_of, imported, load_library, offer
 from mock_cuda.nccl import Nccl
 from mock_cuda.runtime import Runtime
 
-DEFAULTS = {"computes": 1, "nccl": 1, "aware": 0, "capability": 90, "gpus": 8}
+DEFAULTS = {
+    "computes": 1,
+    "nccl": 1,
+    "aware": 0,
+    "capability": 90,
+    "gpus": 8,
+    "exclusive": 0,
+    "mps": 0,
+    "cuda": 130,
+    "driver": 130,
+}
 
 # Without importing mpitrain, which is left to the program, and may be another version.
 BY_CAPABILITY = runpy.run_path(str(Path(__file__).parents[3] / "mpitrain/ops/emulated/_limits.py"))["BY_CAPABILITY"]
@@ -54,12 +64,14 @@ def install(**options):
         aware: If 1, the host can use the addresses of the GPU, and so can MPI. Else that crashes.
         capability: The compute capability, which sets the sizes of shared memory and of memory. Default: 90.
         gpus: The number of GPUs. Default: 8.
+        exclusive: If 1, a GPU admits only one of the processes in this working directory, unless `mps` is 1.
+        cuda, driver: The versions of CuPy's runtime and of the driver, such as 129 for 12.9. Default: 130.
     """
     global gpus
     pairs = (word.split("=") for word in os.environ.get("MOCK_CUDA", "").split())
     options = DEFAULTS | {name: int(value) for name, value in pairs} | options
     gpus = GPUs(options["computes"], options["aware"], BY_CAPABILITY[options["capability"]])
-    runtime = Runtime(gpus, options["capability"], options["gpus"])
+    runtime = Runtime(gpus, options)
     libraries = {
         RUNTIME: (runtime, "cuda", []),
         "libcuda.so.1": (Driver(gpus, cache()), "cu", []),

@@ -1,6 +1,8 @@
 """CUDA's runtime, as far as CuPy calls it: devices, memory, streams, events and graphs. Methods have NVIDIA's names."""
 
 import ctypes
+import fcntl
+import os
 import struct
 import time
 from ctypes import c_float, c_int
@@ -11,26 +13,30 @@ import numpy as np
 from mock_cuda.gpu import Refused, as_int, put
 from mock_cuda.streams import DEFAULT
 
-NO_MEMORY, NOT_READY, LAUNCH_FAILED = 2, 600, 719
+NO_MEMORY, OLD_DRIVER, UNAVAILABLE, NOT_READY, LAUNCH_FAILED = 2, 35, 46, 600, 719
 
 
 class Runtime:
-    """For `count` GPUs of a compute `capability`, such as 90. Each thread that uses it calls `in_each_thread` once."""
+    """For the `options` of `install`. Each thread that uses it calls `in_each_thread` once."""
 
-    def __init__(self, gpus, capability, count):
-        self._count = count
+    def __init__(self, gpus, options):
+        self._options = options
+        capability = options["capability"]
         self._gpus, self._memory, self._streams = gpus, gpus.memory, gpus.streams
         # By cudaDeviceAttr. With few multiprocessors, the loops of small kernels go round more than once.
         multiprocessors = 2 if gpus.computes else 132
         self._attributes = {1: 1024, 10: 32, 16: multiprocessors, 75: capability // 10, 76: capability % 10}
         self._attributes[97] = gpus.most_shared
+        self._attributes[20] = 3 * options["exclusive"]  # cudaComputeModeExclusiveProcess
         self._marks, self._times, self._graphs = {}, {}, {}
         self.in_each_thread = None
 
     # Devices.
 
     def cudaGetDeviceCount(self, out):
-        put(out, self._count, c_int)
+        if self._options["driver"] // 10 < self._options["cuda"] // 10:
+            return OLD_DRIVER
+        put(out, self._options["gpus"], c_int)
 
     def cudaGetDevice(self, out):
         put(out, self._gpus.current, c_int)
@@ -39,6 +45,11 @@ class Runtime:
             self.in_each_thread()
 
     def cudaSetDevice(self, device):
+        if self._options["exclusive"] and not self._options["mps"] and as_int(device) not in self._gpus.used:
+            try:  # the file stays open, and so locked, until the process ends
+                fcntl.lockf(os.open(f"gpu{as_int(device)}.lock", os.O_RDWR | os.O_CREAT), fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                return UNAVAILABLE
         self._gpus.thread.device = as_int(device)
         self._gpus.check_current()  # since CUDA 12 this makes the context
 
@@ -55,9 +66,14 @@ class Runtime:
         ctypes.memmove(out, b"0000:0%d:00.0\0" % self._gpus.physical(as_int(device))[0], 13)
 
     def cudaRuntimeGetVersion(self, out):
-        put(out, 13000, c_int)
+        self._put_version(out, "cuda")
 
-    cudaDriverGetVersion = cudaRuntimeGetVersion
+    def cudaDriverGetVersion(self, out):
+        self._put_version(out, "driver")
+
+    def _put_version(self, out, name):
+        major, minor = divmod(self._options[name], 10)
+        put(out, 1000 * major + 10 * minor, c_int)
 
     # Memory.
 
