@@ -1,9 +1,11 @@
 """A token file gives its tokens, whatever their width; or it is refused with a line that names the width."""
 
+import gzip
 import json
 import os
 import struct
 from dataclasses import replace
+from pydoc_data.topics import topics
 
 import numpy as np
 import pytest
@@ -66,6 +68,77 @@ def test_a_bare_file_with_wider_tokens_needs_their_width(tmp_path, bits, vocabul
     assert f"seem to have {bits} bits, expected 16 in a file without a header" in refused(load, tmp_path / "a.bin")
     assert tokens_in(tmp_path / "a.bin", token_bits=bits) == tokens[:64].tolist()
     assert tokens_in(tmp_path / "a.bin", token_bits=16)[:2] == [tokens[0] % 65536, tokens[0] // 65536]
+
+
+PROSE = np.frombuffer(" ".join(topics.values()).encode()[:5001], np.uint8)
+
+
+@pytest.mark.parametrize("tokens", [PROSE, PROSE[1:], WIDE % 4, WIDE % 65], ids=["odd", "even", "DNA", "letters"])
+def test_a_bare_file_of_bytes_needs_their_width(tmp_path, tokens):
+    tokens.astype(np.uint8).tofile(tmp_path / "a.bin")
+    assert "seem to have 8 bits, expected 16 in a file without a header" in refused(load, tmp_path / "a.bin")
+    assert tokens_in(tmp_path / "a.bin", token_bits=8) == tokens[:64].tolist()
+
+
+def test_bytes_need_no_option_for_a_run_on_bytes(tmp_path):
+    PROSE.tofile(tmp_path / "a.bin")
+    schema = load(tmp_path / "a.bin", sequence=64, token_bits=8).schema
+    assert load(tmp_path / "a.bin", schema=schema).test_batch(slice(0, 1))[0][0].tolist() == PROSE[:64].tolist()
+
+
+@pytest.mark.parametrize(
+    "tokens",
+    [
+        WIDE % 65_536,
+        WIDE % 60_000,
+        WIDE % 257,
+        WIDE % 3 * 257,
+        PROSE,
+        np.where(WIDE % 10, 0, WIDE % 50_257),
+        np.where(WIDE % 10, 65_535, WIDE % 300),
+        np.random.default_rng(0).permutation(65_536)[PROSE],
+        np.concatenate([[55_434, 308], WIDE % 60_000]),
+    ],
+    ids=["all", "most", "bytes and one", "equal halves", "prose", "zeros", "ones", "shuffled", "like a header"],
+)
+def test_tokens_of_16_bits_are_read_however_they_are_distributed(tmp_path, tokens):
+    tokens.astype("<u2").tofile(tmp_path / "a.bin")
+    assert tokens_in(tmp_path / "a.bin") == tokens[:64].tolist()
+
+
+def test_a_run_that_has_paired_bytes_goes_on_so(here, tmp_path):
+    (np.random.default_rng(0).integers(0, 4, 1000)).astype(np.uint8).tofile(tmp_path / "a.bin")
+    assert here("--data", "a.bin", "--sequence", 8, "--steps", 1, "--folder", "run", "--token-bits", 16)[0] == 0
+    config = tmp_path / "run/config.toml"
+    config.write_text(config.read_text().replace("token-bits = 16\n", ""))  # as when this was the default
+    assert here("--resume", "run", "--steps", 2)[0] == here("eval", "run")[0] == 0
+
+
+@pytest.mark.parametrize("bits", [None, 16])
+@pytest.mark.parametrize("magic", [20240522, 20240326, 20240327, 20240328, 20240527, 20240803])
+def test_the_other_files_of_llm_c_are_no_text(tmp_path, magic, bits):
+    """The numbers are those of its questions, weights, activations, tokenizers, states, and weights of Llama."""
+    header = np.zeros(256, "<i4")
+    header[:4] = magic, 1, 1003, 200
+    (tmp_path / "a.bin").write_bytes(header.tobytes() + WIDE.astype("<u2").tobytes())
+    assert f"a file of llm.c that holds no text (magic number {magic})" in refused(load, tmp_path, token_bits=bits)
+
+
+@pytest.mark.parametrize("has_lists", [False, True], ids=["OLMo", "dolma"])
+@pytest.mark.parametrize("bits", [16, 32])
+def test_shards_named_npy_without_a_header_need_their_width(tmp_path, bits, has_lists):
+    tokens = np.concatenate([[640], WIDE % 50_257, WIDE % 300, [0]]).astype(
+        f"<u{bits // 8}"
+    )  # 640 is how a pickle begins
+    for number, shard in enumerate(np.split(tokens, 2)):
+        shard.tofile(tmp_path / f"part-{number}-00000.npy")
+        if has_lists:
+            (tmp_path / f"part-{number}-00000.csv.gz").write_bytes(gzip.compress(b"0,500,one,web.json.gz,1\n"))
+    for path in (tmp_path, tmp_path / "*", tmp_path / "*.npy", tmp_path / "part-0-00000.npy"):
+        assert tokens_in(path, token_bits=bits) == tokens[:64].tolist()
+    tokens[1:1005].tofile(tmp_path / "part-0-00000.npy")
+    for path in (tmp_path, tmp_path / "*", tmp_path / "*.npy", tmp_path / "part-0-00000.npy"):
+        assert "give their width, such as --token-bits 16" in refused(load, path)
 
 
 def test_negative_padding_does_not_hide_the_width(tmp_path):

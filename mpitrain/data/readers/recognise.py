@@ -26,7 +26,7 @@ from mpitrain.data.readers.tables.layout import SEPARATORS, SPACES
 from mpitrain.data.tasks import function_named
 from mpitrain.data.text.corpus import not_prose, syntax_in
 from mpitrain.data.text.syntax import ARFF, JSON, LIBSVM, MARKUP, TABLE
-from mpitrain.data.text.token_files import has_token_header, is_token_vector, series_of
+from mpitrain.data.text.token_files import has_token_header, is_token_vector, lacks_npy_header, series_of
 from mpitrain.errors import UsageError
 
 MAGIC = {
@@ -105,6 +105,8 @@ def recognise(request: Request) -> str:
     """Return the name of the reader for the request's path. Raise `UsageError` if there is none."""
     if request.is_prepared(opening.cache_key(request)):
         return "table"
+    if _has_bare_shards(request):
+        return "tokens"
     if is_pattern(request.path):
         return _of_pattern(request)
     for task, is_wanted in request.possible_tasks():
@@ -149,6 +151,15 @@ def _of_pattern(request: Request) -> str:
             f"give their folder"
         )
     return "table" if reader == "table" else "files"
+
+
+def _has_bare_shards(request: Request) -> bool:
+    """Return whether .npy files lack a header, and are tokens by --token-bits or by dolma's list of documents."""
+    paths = (request.path / name for name in islice(files_of(request.path), LOOKED_AT))
+    first = next((path for path in paths if ending(path) == ".npy" and not path.name.startswith(".")), None)
+    if first is None or not (request.options.token_bits or first.with_suffix(".csv.gz").exists()):
+        return False
+    return first.is_file() and lacks_npy_header(first)
 
 
 def _are_shards(request: Request, paths: list[Path]) -> bool:

@@ -329,10 +329,11 @@ def read_tokens(request: Request) -> Text:
     path, tokenizer = root_of(request.path), tokenizer_for(request, for_text=request.takes == "whole text")
     parts = request.once(partial(_token_files, request))
     paths, of_model = [path / name for part in parts for name in part], getattr(request.preprocessing, "vocabulary", 0)
-    largest = max(request.schema.vocabulary if request.schema else 0, tokenizer.vocabulary, of_model or 0)
-    layouts = request.once(lambda: token_layouts(paths, request.options.token_bits, largest))
-    files = TokenFiles(paths, [TokenLayout(*one) for one in layouts])
     known = (request.schema.vocabulary or 256) if request.schema else tokenizer.vocabulary
+    largest = max(known, tokenizer.vocabulary, of_model or 0)
+    was_trained = request.schema is not None and request.purpose == "train"
+    layouts = request.once(lambda: token_layouts(paths, request.options.token_bits, largest, was_trained))
+    files = TokenFiles(paths, [TokenLayout(*one) for one in layouts])
     whose = "the run's" if request.schema else "the tokenizer's" if known else "a tokenizer's"
     if request.schema is None and of_model:
         known, whose = of_model, "the model's"
@@ -350,7 +351,7 @@ def read_tokens(request: Request) -> Text:
 
     most, number = request.prepared(["highest id", parts, layouts, bool(known and not may_grow)], highest).about
     known = tokenizer.vocabulary if may_grow and most >= known else known
-    if ending(paths[number]) == ".npy" and most > np.iinfo(open_npy(paths[number]).dtype).max:  # read as unsigned
+    if layouts[number][0] == "NumPy" and most > np.iinfo(open_npy(paths[number]).dtype).max:  # read as unsigned
         raise UsageError(f"{paths[number]}: a negative number, such as of padding, expected only tokens; remove those")
     if most >= (known or MOST_TOKENS):
         raise UsageError(f"{paths[number]}: token {most:,}, expected ids below {known or MOST_TOKENS:,}, like {whose}")

@@ -4,7 +4,8 @@ llm.c      a header of 256 int32: a magic number, which says the type; a version
 Megatron   only tokens. NAME.idx beside it begins with MMIDIDX, two zeros, 8 bytes of version, and the type's code
 lit-gpt    a header of 24 bytes: LITPKDS, 8 bytes of version, the same code, and the number of tokens
 litdata    as litgpt writes it now: a uint32 n, and n + 1 offsets. index.json has the type and the number of tokens
-nanoGPT    only tokens, of 16 bits. Others write 32 or 64 bits in the same way
+nanoGPT    only tokens, of 16 bits. Others write 8, 32 or 64 bits in the same way
+OLMo       only tokens, too, but in files named .npy. dolma writes NAME.csv.gz beside each, which lists its documents
 NumPy      a .npy file with one vector of integers
 """
 
@@ -22,14 +23,19 @@ from typing import NamedTuple
 import numpy as np
 
 from mpitrain.base.files import parsing, read, size, unreadable
+from mpitrain.data.loading.folders import ending
 from mpitrain.data.parsing.text_files import head_of
 from mpitrain.data.readers.npy_files import open_npy
 from mpitrain.data.wording import counted
 from mpitrain.errors import UsageError
 
-BITS = (16, 32, 64)
+BITS = (8, 16, 32, 64)
 LLM_C = {20240520: 2, 20240801: 4}
 """The bytes of a token by llm.c's magic number: for GPT-2, and for Llama 3."""
+
+LLM_C_DATES = range(20240101, 20300101)
+"""llm.c begins its other files with such a header, too: questions to evaluate on, checkpoints and tokenizers. The magic
+number of each is a date."""
 
 BY_CODE = {1: 1, 2: 1, 3: 2, 4: 4, 5: 8, 8: 2}
 """The bytes of a token by the code of its integer type, in the files of Megatron and lit-gpt."""
@@ -61,17 +67,19 @@ def has_token_header(head: bytes) -> bool:
     return int.from_bytes(head[:4], "little") in LLM_C or head.startswith(b"LITPKDS")
 
 
-def token_layouts(paths: list[Path], bits: int | None, vocabulary: int) -> list[TokenLayout]:
+def token_layouts(paths: list[Path], bits: int | None, vocabulary: int, was_trained: bool) -> list[TokenLayout]:
     """Return the layout of each file. One that says nothing has tokens of so many `bits`; by default of 16.
 
+    If a stored run `was_trained` on these files, they are read as they were then, even if that seems wrong.
+
     Raises:
-        UsageError: A header or an index is wrong. Or the tokens are evidently wider, though neither `bits` nor a
-            `vocabulary` that 16 bits cannot hold says so.
+        UsageError: A header or an index is wrong. Or the tokens evidently have another width, though neither `bits` nor
+            the size of the `vocabulary` says so.
     """
     if bits not in (None, *BITS):
-        raise UsageError(f"--token-bits {bits}: expected 16, 32 or 64")
+        raise UsageError(f"--token-bits {bits}: expected 8, 16, 32 or 64")
     chunks = {path: one for folder in {path.parent for path in paths} for path, one in _litdata(folder).items()}
-    return [chunks.get(path) or _declared(path) or _bare(path, bits, vocabulary) for path in paths]
+    return [chunks.get(path) or _declared(path) or _bare(path, bits, vocabulary, was_trained) for path in paths]
 
 
 def _count_of(path: Path, layout: TokenLayout) -> int:
@@ -135,8 +143,15 @@ def _mapped(path: Path, reader: object) -> mmap.mmap:
         return mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
 
 
+def lacks_npy_header(path: Path) -> bool:
+    """Return whether a file is named .npy, but does not begin like one."""
+    return ending(path) == ".npy" and not head_of(path, 8).startswith(np.lib.format.MAGIC_PREFIX)
+
+
 def is_token_vector(path: Path) -> bool:
-    """Return whether a .npy file could hold tokens: it has one vector of integers."""
+    """Return whether a .npy file could hold tokens: it has one vector of integers, or no header that says otherwise."""
+    if lacks_npy_header(path):
+        return True
     array = open_npy(path)
     return array.ndim == 1 and array.dtype.kind in "iu" and array.dtype.byteorder != ">"
 
@@ -186,15 +201,30 @@ def _litdata(folder: Path) -> dict[Path, TokenLayout]:
         }
 
 
-def _bare(path: Path, bits: int | None, vocabulary: int) -> TokenLayout:
+def _bare(path: Path, bits: int | None, vocabulary: int, was_trained: bool) -> TokenLayout:
     """Return the layout of a file that has only tokens."""
-    is_told, bits = bits is not None, bits or _evident_bits(head_of(path, LOOKED_AT))
-    if not is_told and bits > 16 and vocabulary <= 1 << 16:
+    head = head_of(path, 1024 if bits else LOOKED_AT)
+    magic = int.from_bytes(head[:4], "little")
+    if magic in LLM_C_DATES and not any(head[6:8] + head[256:1024]) and not was_trained:  # a small version, and padding
         raise UsageError(
-            f"{path}: its tokens seem to have {bits} bits, expected 16 in a file without a header; say which it is "
-            f"with --token-bits {bits} or --token-bits 16"
+            f"{path}: a file of llm.c that holds no text (magic number {magic}), such as questions to evaluate on, a "
+            f"checkpoint or a tokenizer, expected tokens; give only the shards, by a pattern in quotes"
         )
-    return TokenLayout("nanoGPT or llm.c", bits // 8)
+    if bits is None and lacks_npy_header(path):
+        raise UsageError(
+            f"{path}: no .npy header, expected a complete file from np.save; if it has only tokens, as OLMo and dolma "
+            f"write them, give their width, such as --token-bits 16 or --token-bits 32"
+        )
+    found = bits or _evident_bits(head)
+    fits_vocabulary = 0 < vocabulary <= 256 if found == 8 else found == 16 or vocabulary > 1 << 16
+    if bits is None and not fits_vocabulary:
+        if not (found == 8 and was_trained):
+            raise UsageError(
+                f"{path}: its tokens seem to have {found} bits, expected 16 in a file without a header; say which it "
+                f"is with --token-bits {found} or --token-bits 16"
+            )
+        found = 16
+    return TokenLayout("nanoGPT or llm.c", found // 8)
 
 
 def _evident_bits(head: bytes) -> int:
@@ -205,5 +235,16 @@ def _evident_bits(head: bytes) -> int:
         return 16
     low, high = parts[:, ::2].max(), parts[:, 1::2].max()
     if low <= 255 * high or high >= 16:  # no vocabulary has a million tokens
-        return 16
+        return 8 if _are_bytes(head) else 16
     return 32 if parts[:, 2:].any() else 64
+
+
+def _are_bytes(head: bytes) -> bool:
+    """Return whether the bytes at even and at odd places have one distribution, which is far from a uniform one.
+
+    The two halves of tokens of 16 bits differ at least as much from each other as from that.
+    """
+    pairs = np.frombuffer(head, np.uint8, len(head) // 2 * 2).reshape(-1, 2)
+    pairs = pairs[pairs[:, 0] != pairs[:, 1]]  # such as padding, which says nothing of the width
+    even, odd = (np.bincount(half, minlength=256) for half in pairs.T)
+    return len(pairs) >= 32 and 2 * abs(even - odd).sum() < abs((even + odd) / 2 - len(pairs) / 256).sum()

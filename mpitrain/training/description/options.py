@@ -178,8 +178,8 @@ class FileOptions:
     token_bits: int | None = option(
         FILES,
         None,
-        "Bits of each token in a .bin file without a header or an index: 16, 32 or 64.",
-        Range("16, 32 or 64", lambda bits: bits in (16, 32, 64)),
+        "Bits of each token in a .bin or .npy file without a header or an index: 8, 16, 32 or 64.",
+        Range("8, 16, 32 or 64", lambda bits: bits in (8, 16, 32, 64)),
         resume=OnResume.FREE,
     )
     header: int | None = option(
