@@ -16,7 +16,16 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from mpitrain.collectives.graph_formats import SAYS_DIRECTED, read_with_library
-from mpitrain.collectives.graph_weights import MOST_RANKS, Edge, Round, of_edges, of_matrix, of_nodes, sorted_nodes
+from mpitrain.collectives.graph_weights import (
+    MOST_RANKS,
+    SAY_EDGES,
+    Edge,
+    Round,
+    of_edges,
+    of_matrix,
+    of_nodes,
+    sorted_nodes,
+)
 from mpitrain.collectives.source_lines import seen
 from mpitrain.errors import ScheduleError
 
@@ -24,6 +33,15 @@ EXPECTED = "expected an edge such as `0 1` or `0 -> 1` in each line, or a square
 
 COMMENT = re.compile(r"#(?!N/A|[A-Z/0]+[!?])|\{|^\s*%")
 """networkx writes the attributes of an edge in braces. The error of a spreadsheet, such as #REF!, is no comment."""
+
+KONECT = re.compile(r"^[ \t]*%[ \t]*(a?sym|bip)\b", re.MULTILINE)
+"""The heading of KONECT's lists of edges. Each line may have a weight, and then a time."""
+
+SAYS_EDGES = re.compile(r"^[^\w\n]*(source|src|from)\w*[^\w\n]+(target|dst|dest|to)", re.IGNORECASE | re.MULTILINE)
+"""A line that begins with the titles of an edge's two ends, as SNAP, pandas and Gephi write them."""
+
+GAP = re.compile(r"(^|[,;\t]) *[,;\t] *[^,;\s]")
+"""An empty cell before one that has content."""
 
 MOST_BYTES = 1 << 29
 
@@ -38,7 +56,8 @@ class Line(NamedTuple):
 
     def error(self) -> ScheduleError:
         """Return the error that this line is neither an edge nor a row of numbers."""
-        return ScheduleError(f"{self.place}: found {self.text.strip()!r:.60}: {EXPECTED}")
+        hint = f"; {SAY_EDGES}" if len(self.cells) > 2 else ""
+        return ScheduleError(f"{self.place}: found {self.text.strip()!r:.60}: {EXPECTED}{hint}")
 
 
 def content_of(path: str) -> bytes:
@@ -74,6 +93,8 @@ def _of_text(text: str, source: str) -> Round:
     """Return the round of a list of edges, or of a matrix."""
     lines = _without_index(_lines_of(SAYS_DIRECTED.sub("", text), source))
     says_directed = bool(SAYS_DIRECTED.search(text))
+    if _has_further_columns(lines, text):
+        lines = [line._replace(cells=line.cells[:2]) for line in lines]
     if _has_names(lines):
         return _of_named_edges(lines, says_directed)
     while lines and _is_header(lines[0]):
@@ -88,13 +109,52 @@ def _of_text(text: str, source: str) -> Round:
             raise line.error()
         if len(line.cells) != len(first.cells):
             counts = f"{len(line.cells)} numbers, but {len(first.cells)} in {first.place}"
-            raise ScheduleError(f"{line.place}: {counts}: {EXPECTED}")
+            raise ScheduleError(f"{line.place}: {counts}: {EXPECTED}; {SAY_EDGES}")
     rows, places = [list(map(_number, line.cells)) for line in lines], [line.place for line in lines]
-    if len(rows) > 3 and all(row[2:] == [1] for row in rows):  # weights that say nothing
+    if len(rows) > 3 and all(row[2:] == [1] for row in rows):  # weights that say nothing, whatever the titles are
         rows = [row[:2] for row in rows]
+    if (heading := KONECT.search(text)) and heading[1] == "bip" and len(rows[0]) == 2:  # each side counts from 1
+        left = max(row[0] for row in rows)
+        rows = [[a, left + b] for a, b in rows]
     if not any(line.has_arrow for line in lines) and not (says_directed and len(rows[0]) == 2):
         return of_table(rows, source, places)
     return of_edges(*_directed(list(map(_edge, rows, places)), lines, says_directed))
+
+
+def _has_further_columns(lines: list[Line], text: str) -> bool:
+    """Return whether each line is an edge with more cells, such as a weight or a time.
+
+    Lines that may also be a matrix, whole or not, or an adjacency list, are edges only if the `text` says so.
+    """
+    titles = [line.cells for line in lines if _is_header(line)]
+    rows = [line.cells for line in lines if len(line.cells) > 1 and not _is_header(line)] or titles
+    width = max(map(len, rows), default=0)
+    is_square = len(rows) == width
+    arrows = max((line.text.count("->") for line in lines if line.has_arrow), default=0)
+    if width < 3 or arrows > 1 or (is_square and not arrows and _are_weights(rows)):
+        return False
+    if KONECT.search(text):
+        return True
+    if titles and len(titles[-1]) == width - 1:  # the first column labels the rows
+        return False
+    if SAYS_EDGES.search(text):  # but an empty cell may be an end of the edge
+        return not any(GAP.search(line.text) for line in lines if 1 < len(line.cells) < width)
+    if min(map(len, rows)) < width:
+        return False
+    if titles and any(SAYS_EDGES.match(" ".join(titles[0][at:])) for at in range(1, width)):  # the ends come later
+        return False
+    pairs = {(row[0], cell) for row in rows for cell in row[1:]}
+    if len({row[0] for row in rows}) == len(rows) and all((b, a) in pairs for a, b in pairs):  # all are neighbours
+        return False
+    if arrows or not any(map(_is_number, rows[-1][:2])):
+        return True
+    without_labels = rows[1:] if len(rows) > width else [row[1:] for row in rows]
+    return not is_square and not _are_weights(without_labels)
+
+
+def _are_weights(rows: list[list[str]]) -> bool:
+    """Return whether all cells could be those of a matrix, in which no number reaches 2."""
+    return all(_is_number(cell) and not _number(cell) >= 2 for row in rows for cell in row)
 
 
 def _lines_of(text: str, source: str) -> list[Line]:
@@ -171,6 +231,7 @@ def _is_number(cell: str) -> bool:
 
 def of_table(rows: Sequence[Sequence[float]], source: str, places: Sequence[str] = ()) -> Round:
     """Return the round of a matrix, or of undirected edges. `places` name the rows in errors."""
+    hint = f"; {SAY_EDGES}, and name an adjacency list .adjlist" if places else ""
     places = places or [f"{source}, row {number}" for number in range(len(rows))]
     widths = {len(row) for row in rows}
     if widths == {len(rows)} and (len(rows) != 2 or max(map(max, rows)) < 2):  # as edges, 0 and 1 would mean the same
@@ -178,7 +239,9 @@ def of_table(rows: Sequence[Sequence[float]], source: str, places: Sequence[str]
     if widths <= {2}:
         return of_edges(map(_edge, rows, places), False)
     found = f"{len(rows)} rows of {' or '.join(map(str, sorted(widths)))} numbers"
-    raise ScheduleError(f"{source}: found {found}: expected edges of two ranks each, or a square matrix of weights")
+    raise ScheduleError(
+        f"{source}: found {found}: expected edges of two ranks each, or a square matrix of weights{hint}"
+    )
 
 
 def _edge(row: Sequence[float], place: str) -> Edge:

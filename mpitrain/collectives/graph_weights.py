@@ -37,6 +37,8 @@ MOST_RANKS = 1 << 22
 ROUNDING = 1e-6
 """A rank that keeps less of its value keeps nothing."""
 
+SAY_EDGES = "begin a file of edges that has further columns with the line `# source target`"
+
 
 @dataclass(frozen=True)
 class Round:
@@ -137,8 +139,8 @@ def of_matrix(rows: Sequence[Sequence[float]], source: str) -> Round:
     for (peer, rank), value in entries.items():
         if not -1e-9 < value < 1.01:
             fault = f"row {rank}, column {peer} is {value}: expected a weight from 0 to 1"
-            if size == 3 and value >= 2:
-                fault += "; three rows of three numbers are read as a matrix, and edges take no weights"
+            if size > 2 and value >= 2:
+                fault += f"; as many rows as columns are read as a matrix, so {SAY_EDGES}"
             raise ScheduleError(f"{source}: {fault}")
     entries = {edge: value for edge, value in entries.items() if value * GRID >= 1}
     digits = next((at for at in range(3, 6) if all(round(value, at) == value for value in entries.values())), 6)

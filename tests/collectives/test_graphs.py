@@ -233,6 +233,8 @@ def published_forms(graph):
     forms = {
         "snap.txt.gz": gzip.compress((snap + "".join(f"{10 * a}\t{10 * b}\n" for a, b in edges)).encode()),
         "out.konect": f"% {header} unweighted\n% 6 5 5\n" + "".join(f"{a + 1} {b + 1} 1\n" for a, b in edges),
+        "out.timed": f"% {header} positive\n" + "".join(f"{a + 1} {b + 1}\t{a + 2}\t10{b}000\n" for a, b in edges),
+        "snap.tsv": snap + "".join(f"{a}\t{b}\t-1\t2016-01-2{a} 12:00\n" for a, b in edges),
         "labelled.csv": nx.to_pandas_adjacency(named).to_csv(),
         "towns.gml": written(nx.write_gml, named),
         "zoo.gml": re.sub(
@@ -247,6 +249,11 @@ def published_forms(graph):
         forms["counted.edges"] = "5\n" + "".join(f"{a} {b}\n" for a, b in edges)
         forms["numbered.csv"] = nx.to_pandas_edgelist(graph).to_csv()
         forms["towns.csv"] = nx.to_pandas_edgelist(named).to_csv(index=False)
+        for name, one in (("numbers", nx.Graph(edges)), ("towns", named)):
+            nx.set_edge_attributes(one, {edge: at / 4 for at, edge in enumerate(one.edges)}, "weight")
+            forms[f"{name}.edgelist"] = written(nx.write_edgelist, one, delimiter="\t")
+            forms[f"{name}.weighted"] = written(nx.write_weighted_edgelist, one, delimiter=",")
+            forms[f"{name} with weights.csv"] = nx.to_pandas_edgelist(one).to_csv()
         forms["kite.adjlist"] = written(nx.write_adjlist, nx.Graph(edges))
         forms["weights.mtx"] = written(mmwrite, metropolis(graph))
     return forms
@@ -263,6 +270,29 @@ def test_a_graph_gives_one_gossip_in_each_form_in_which_graphs_are_published(tmp
     for name, content in published_forms(graph).items():
         (tmp_path / name).write_bytes(content if isinstance(content, bytes) else content.encode())
         np.testing.assert_allclose(proved(tmp_path / name), weights(graph), atol=1e-9, err_msg=name)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "% sym positive\n1 2 4\n2 3 1\n3 1 2\n",
+        "% sym positive\n1 2\n2 3 1\n3 1 2 946684800\n",
+        "# source target\n0 1 4\n1 2 1\n2 0 2\n",
+        "Source,Target,Type\n0,1,Undirected\n1,2,Undirected\n2,0,Undirected\n",
+        "source,target,weight\n0,1,4\n1,2,\n2,0,2\n",
+        "a b 4\nb c 1\nc a 2\n",
+        "source,target,weight\n0,1,1\n1,0,1\n1,1,0\n",  # a matrix, whatever its titles say
+    ],
+)
+def test_three_edges_with_weights_are_a_triangle_if_they_cannot_be_a_matrix(tmp_path, text):
+    (tmp_path / "g.txt").write_text(text)
+    assert_close(proved(tmp_path / "g.txt"), np.full((3, 3), 1 / 3))
+
+
+@pytest.mark.parametrize("weight", ["", " 5"])
+def test_each_side_of_a_bipartite_graph_of_konect_has_its_own_nodes(tmp_path, weight):
+    (tmp_path / "g.txt").write_text("% bip\n" + "".join(f"{a} {b}{weight}\n" for a in (1, 2) for b in (1, 2, 3)))
+    assert_close(proved(tmp_path / "g.txt"), metropolis(nx.complete_bipartite_graph(2, 3)))
 
 
 def test_a_format_of_networkx_names_its_extra(tmp_path, monkeypatch):
@@ -296,8 +326,15 @@ WRONG_FILES = {
     "#N/A,1\n1,2\n2,3\n3,0\n": "g.txt:1: found '#N/A,1'",
     "0 1\n1 2\n2 -3\n": "g.txt:3: found 2 -3: expected two ranks, counted from 0",
     "0 1\n1 2\n2 1e30\n": "g.txt:3: found 2 1e+30: expected two ranks",
-    "0 1 1\n1 2 1\n": "g.txt: found 2 rows of 3 numbers: expected edges of two ranks each, or a square matrix",
-    "a,b,weight\n0,1,0.2\n1,2,0.3\n2,3,0.1\n": "rows of three numbers are read as a matrix, and edges take no weights",
+    "0 1 1\n1 0 1\n": "g.txt: found 2 rows of 3 numbers: expected edges of two ranks each, or a square matrix",
+    "0 0 1 0 1\n1 1 0 1 0\n2 0 1 0 1\n3 1 0 1 0\n": "found 4 rows of 5 numbers",  # a matrix with labels
+    "0 1 2 3\n" + "0 1 0 1\n1 0 1 0\n" * 2: "found 5 rows of 4 numbers",
+    "0 1 3\n1 0 2\n2 1 3\n3 0 2\n": "with the line `# source target`, and name an adjacency list .adjlist",
+    "id,source,target\n0,1,2\n1,2,3\n2,3,0\n3,0,1\n": "found 4 rows of 3 numbers",
+    "one other\n0 1 2\n1 2 3\n2 3 0\n3 0 1\n": "found 4 rows of 3 numbers",  # R has numbered the rows
+    "source,target,weight\n0,1,4\n1,2,4\n2,,3\n": "g.txt:4: 2 numbers, but 3 in ",
+    "0 -> 1 -> 2 -> 3 -> 0\n": "g.txt:1: found 0 1 2 3 0: expected two ranks",
+    "a,b,weight\n0,1,0.2\n1,2,0.3\n2,3,0.1\n": "as many rows as columns are read as a matrix, so begin a file of edges",
     "0 .5 0 .5\n.5 0 .5 0\n" * 2: "g.txt: it is periodic, so the ranks never agree: a value returns to its rank only "
     "after a multiple of 2 rounds; expected weights above 0 on the diagonal",
     "# nothing\n": "g.txt: it has no numbers",
