@@ -31,6 +31,9 @@ not go back into the queue; and any long option of sbatch, such as `account` and
 NEVER = "Requested node configuration is not available"
 """What SLURM says of a job that none of its nodes can run."""
 
+MOST_JOBS = 256
+"""The limit of --jobs. The member that ends a round reads the change of each other one, while all wait."""
+
 JOB, TASK = "$SLURM_JOB_ID", "$SLURM_ARRAY_JOB_ID-$SLURM_ARRAY_TASK_ID"
 """By what runs are named."""
 
@@ -116,7 +119,7 @@ def submit(
     array
         Many runs that differ in one option: seed=0-9, lr=0.1,0.03,0.01, or seed=0-99%10 for ten at a time.
     jobs
-        With --join: so many jobs train one model together. Each takes part as soon as it starts.
+        With --join: so many jobs, up to 256, train one model together. Each takes part as soon as it starts.
     partition
         Partition. Default: that of ~/.config/mpitrain.toml, or the site's.
     account
@@ -147,6 +150,8 @@ def submit(
     typed = {name: value for name, value in asked.items() if value is not None}
     if ranks_per_node is not None and ranks_per_node < 1:
         raise UsageError(f"--ranks-per-node {ranks_per_node}: expected 1 or more")
+    if jobs is not None and jobs > MOST_JOBS:
+        raise UsageError(f"--jobs {jobs}: expected at most {MOST_JOBS}; for more ranks, give each job more --nodes")
     if mem is not None and not re.fullmatch(r"[0-9]+([KMGT]B?)?", mem, re.IGNORECASE):
         raise UsageError(f"--mem {mem}: expected a whole number with K, M, G or T, such as 64G, or 0 for all")
     if spare_nodes < 0 or (spare_nodes and not survive):

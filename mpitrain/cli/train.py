@@ -85,8 +85,7 @@ def train(
         from mpitrain.training.command.joining import join_training
 
         check_join(checked, resume, folder)
-        names_data = options.data is not None or options.data_dir is not None
-        training = partial(join_training, config=checked, path=join, signals=signals, names_data=names_data)
+        training = partial(join_training, config=checked, path=join, signals=signals, given=options)
     check_trace([checked], config)
     if checked.virtual is not None:
         return for_launcher(_on_virtual_ranks(checked, lambda world: training(world) is not None, signals))

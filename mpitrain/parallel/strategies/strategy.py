@@ -84,7 +84,7 @@ class Strategy(NativeArguments):
     """
 
     recipe: ClassVar[Mapping[str, Any]] = {}
-    """Default options of the run, used if no optimiser is named."""
+    """Default options of the command line, unless it names an optimiser, or the model's recipe has the same one."""
     collectives: tuple[str, ...] = ()
     """The collectives to which --algorithm applies. The first one sums the gradients."""
     alike = True

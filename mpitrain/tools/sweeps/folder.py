@@ -37,11 +37,13 @@ class SweepRecord(NamedTuple):
         options: What a sweep that continues must have, too; without the options that have their default.
         vary: The values of each option that varies.
         trials: The values of each trial, by the name of its folder, in the order in which the trials start.
+        prefers_strategy: Whether a strategy's defaults beat each recipe, as in a sweep.json without this key.
     """
 
     options: dict[str, str]
     vary: dict[str, str]
     trials: dict[str, dict[str, str]]
+    prefers_strategy: bool = False
 
     def changes(self, new: "SweepRecord") -> list[str]:
         """Return what is different in a `new` sweep. Further random trials are no difference."""
@@ -84,13 +86,13 @@ class SweepFolder:
                 options["scale-lr"] = "true"
             if content["format"] == 1 and "non-iid" in options | vary:
                 options["replica-weights"] = "equal"
-            return SweepRecord(options, vary, trials)
+            return SweepRecord(options, vary, trials, bool(content.get("prefers_strategy", True)))
 
-    def first_options(self) -> Mapping[str, str]:
-        """Return the options with which a sweep has begun here, if any. `check_takes` reports a damaged record."""
+    def first_record(self) -> SweepRecord:
+        """Return the record of the sweep that has begun here, or an empty one. `check_takes` reports a damaged one."""
         with suppress(UsageError):
-            return self.read().options
-        return {}
+            return self.read()
+        return SweepRecord({}, {}, {})
 
     def write(self, record: SweepRecord) -> None:
         write_whole(self.record, [json.dumps({"format": FORMAT} | record._asdict(), indent=2).encode(), b"\n"])

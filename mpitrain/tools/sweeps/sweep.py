@@ -55,17 +55,18 @@ class Sweep:
         if ranks < 1:
             raise UsageError(f"--ranks-per-trial {ranks}: expected 1 or more")
         varied = [axis.field for axis in axes]
-        first = SweepFolder(folder).first_options()
-        if "scale-lr" in first:
+        first = SweepFolder(folder).first_record()
+        if "scale-lr" in first.options:
             options = replace(options, scale_lr=True)
-        options = replace(options, replica_weights=options.replica_weights or first.get("replica-weights"))
+        options = replace(options, replica_weights=options.replica_weights or first.options.get("replica-weights"))
         if "batch" in varied:  # else all trials would have the same
             options = replace(options, global_batch=None)
         chosen, trials = named(axes, combinations(axes, drawn, options.seed)), list[Trial]()
         for name, combination in chosen.items():
             own = {axis.field: value.parsed for axis, value in zip(axes, combination, strict=True)}
             try:
-                config = replace(options, **own).completed()
+                config = replace(options, **own)
+                config = (_with_defaults_of_strategy(config) if first.prefers_strategy else config).completed()
             except UsageError as error:
                 raise UsageError(f"{name}: {error}") from None
             alone = replace(config, name=name, progress="none", trace=None, virtual=config.virtual and ranks)
@@ -80,7 +81,7 @@ class Sweep:
         lasting = _typed(replace(options, **{field: getattr(Config(), field) for field in unused}))
         lasting |= {"ranks-per-trial": str(ranks)}
         values = {name: {a.option: v.text for a, v in zip(axes, row, strict=True)} for name, row in chosen.items()}
-        record = SweepRecord(lasting, {axis.option: axis.text for axis in axes}, values)
+        record = SweepRecord(lasting, {axis.option: axis.text for axis in axes}, values, first.prefers_strategy)
         return cls(SweepFolder(folder), record, trials, ranks, job)
 
     def train(self, world: World, signals: TrialSignals) -> list[str]:
@@ -161,6 +162,12 @@ class Sweep:
         if self.job.progress != "none":
             sys.stderr.write(f"{trial.name}: {text}\n")  # in one piece, between the lines of other ranks
             sys.stderr.flush()
+
+
+def _with_defaults_of_strategy(config: Config) -> Config:
+    """Return the options with the strategy's defaults in the place of those that are omitted."""
+    defaults = {name: value for name, value in config.of_strategy.items() if getattr(config, name, "") is None}
+    return replace(config, **defaults, scale_lr=config.scale_lr or "lr" in defaults)
 
 
 def _saved_data(trial: Trial) -> str:

@@ -130,12 +130,17 @@ class Config(Options):
         return FromPersistence(network, forecast)
 
     @property
+    def of_strategy(self) -> dict[str, Any]:
+        """The strategy's defaults for the optimiser; none if an optimiser is named."""
+        return dict(self.making.kind.recipe) if self.optimiser is None and self.strategy != "sync" else {}
+
+    @property
     def recipe(self) -> Recipe:
         """That of the model, with what is given here in its place."""
         recipe = self.entry.recipe
         given = {name: getattr(self, name) for name in RECIPE_OPTIONS if getattr(self, name) is not None}
-        if self.optimiser is None and self.strategy != "sync":
-            given = dict(self.making.kind.recipe) | given
+        if self.of_strategy.get("optimiser") != recipe.optimiser:  # else the model's values suit it better
+            given = self.of_strategy | given
         if self.optimiser in OPTIMISERS:
             given = dict(OPTIMISERS[self.optimiser]._recipe) | given
         if "batch" in given and "global_batch" not in given:

@@ -42,17 +42,15 @@ def check_joining(config: Config) -> dict[str, Any]:
 
 
 @as_flags()
-def join_training(
-    world: World, config: Config, path: Path, signals: Signals, names_data: bool = True
-) -> dict[str, Any] | None:
+def join_training(world: World, config: Config, path: Path, signals: Signals, given: Config) -> dict[str, Any] | None:
     """Train as a member of the run in `path`, and return the summary; None if a signal has ended that. Collective.
 
-    Unless the job `names_data`, it has those of its model's recipe.
+    `given` has the options as the user gave them, and `config` has them completed by the model's recipe.
     """
     with on_device(world, config.device) as (world, device), users_errors_only():
         joining = Joining(world, path, agreed(world, lambda: check_joining(config)))
         known = joining.look()
-        build_for = partial(_build_member, world, device, config, joining, signals, names_data)
+        build_for = partial(_build_member, world, device, config, joining, signals, given)
         filled, trainer = build_for(known)
         found = joining.open(trainer, write_others=partial(_write_others, filled))
         if known is None and found.ledger.run != joining.name:  # another job was first, and its data say how to read
@@ -76,7 +74,7 @@ def _build_member(
     config: Config,
     joining: Joining,
     signals: Signals,
-    names_data: bool,
+    given: Config,
     known: Known | None,
 ) -> tuple[Config, Trainer]:
     """Read the data as the run does, if it has begun, and make the trainer. Return the completed options, too."""
@@ -85,11 +83,16 @@ def _build_member(
         for name in ("model", *(name for name in declarations(DataOptions) if name not in OF_A_FILE)):
             if (own := getattr(config, name)) not in (None, "auto", stored.get(name)):  # before they read the data
                 raise another_run(joining.path, Change.of(spelled(name, one) for one in (stored.get(name), own)))
+        names_data = given.data is not None or given.data_dir is not None
         data = config.data if names_data else from_rank_0(world, lambda: options_of(joining.path).get("data"))
         if data != config.data:  # else a built-in data set would count as one more site
             raise another_run(joining.path, Change(spelled("data", data), "no --data"))
         taken: dict[str, Any] = {name: stored.get(name) for name in FROM_THE_RUN if getattr(config, name) is None}
         taken |= {"global_batch": known.ledger.rules.batch} if (config.batch or config.global_batch) is None else {}
+        if given.lr is None:  # the run may have begun with other defaults than today's
+            taken |= {"lr": stored.get("lr"), "scale_lr": False}
+        if given.weight_decay is None:
+            taken["weight_decay"] = stored.get("weight_decay")
         config = replace(config, **taken)
     if config.is_published:
         from mpitrain.training.command.pretrained import with_model
