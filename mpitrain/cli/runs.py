@@ -18,7 +18,7 @@ from mpitrain.launch.environment import environment_rank
 from mpitrain.tools.pages.differences import differing, first_difference, losses_in, options_in
 from mpitrain.tools.sweeps.folder import SweepFolder
 from mpitrain.training.command.config_file import read_options
-from mpitrain.training.loop.results import beside_guessing, check_details
+from mpitrain.training.loop.results import beside_guessing, check_details, final_mean
 from mpitrain.training.store.damage import MISSING
 from mpitrain.training.store.experiment import Experiment
 from mpitrain.training.store.folder_lock import LOCK, is_locked, is_restarting
@@ -235,6 +235,9 @@ def standings(sweep: SweepFolder) -> dict[Path, Found]:
             trial = trial._replace(state="diverged")
         elif trial.summary is not None and not trial.state.startswith("finished"):  # by --steps
             trial = trial._replace(state="finished")
+        if trial.summary is not None and not trial.result and "final_train_loss" not in trial.summary:  # an older run
+            with suppress(*DAMAGED):
+                trial.summary["final_train_loss"] = final_mean(run.step_lines())
         found[run.path] = trial
     balanced = _weigh_classes(found.values())
     return dict(sorted(found.items(), key=lambda pair: _place(pair[1], balanced)))
@@ -293,8 +296,8 @@ def _number(summary: dict[str, Any], key: str) -> float | None:
 
 
 def _loss(trial: Found) -> float | None:
-    """Return the held-out loss of a finished trial; its training loss if no samples are held out."""
-    return None if trial.summary is None else _number(trial.summary, "test_loss" if trial.result else "train_loss")
+    """Return the held-out loss of a finished trial; its training loss at the end if no samples are held out."""
+    return _number(trial.summary or {}, "test_loss" if trial.result else "final_train_loss")
 
 
 def sweep_table(sweep: SweepFolder, trials: dict[Path, Found]) -> list[Sequence[str]]:

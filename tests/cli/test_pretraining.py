@@ -2,6 +2,7 @@
 
 import json
 import math
+import re
 import shutil
 import tomllib
 from pathlib import Path
@@ -14,6 +15,8 @@ import mpitrain
 from mpitrain import models, virtual
 from mpitrain.device import peak_of
 from mpitrain.models.recipe import SIZES, Size
+from mpitrain.training.command.config import Config
+from mpitrain.training.loop.results import final_mean
 
 TINY = "--model gpt --data web.npy --layers 1 --width 8 --heads 2 --sequence 4 --global-batch 64 --folder run"
 OLD = Path(__file__).parents[1] / "released/2c11962/runs/data_parallel"  # --lr 0.05 --global-batch 250
@@ -193,3 +196,49 @@ def test_a_gossip_that_began_on_one_rank_takes_longer_steps_on_several(train):
 def test_a_sweep_takes_its_rates_as_they_are_also_with_the_options_of_an_old_run(here):
     options = ("--config", OLD / "config.toml", "--run-dir", "runs", "--steps", 1, "--folder", "sweep")
     assert here("sweep", "--vary", "lr=0.1", *options)[0] == 0 and lines("step", "sweep/lr=0.1")[0]["lr"] == 0.1
+
+
+@pytest.mark.parametrize("compress", [None, "topk"])
+@pytest.mark.parametrize("model", [*models.MODELS, "distilbert/distilgpt2"])
+def test_diloco_changes_only_a_recipe_that_has_another_optimiser(model, compress):
+    usual, found = Config(model=model).recipe, Config(model=model, strategy="diloco", compress=compress).recipe
+    if usual.optimiser == "adamw":
+        assert found == usual
+    else:
+        assert (found.optimiser, found.lr, found.weight_decay) == ("adamw", 1e-3, 0.01)
+
+
+def test_a_stored_sweep_keeps_the_defaults_that_diloco_had_for_a_gpt(train, here):
+    sweep = "sweep", *TINY.split(), "--strategy", "diloco", "--schedule-steps", 1, "--vary", "seed=1"
+    assert here(*sweep)[0] == 0
+    assert (stored("lr", "run/seed=1"), stored("weight-decay", "run/seed=1")) == (2 * 3e-3, 0.1)
+    record = json.loads(Path("run/sweep.json").read_text())
+    del record["prefers_strategy"]
+    Path("run/sweep.json").write_text(json.dumps(record))
+    for _ in range(2):  # the sweep writes its record again
+        shutil.rmtree("run/seed=1")
+        assert here(*sweep)[0] == 0
+        assert (stored("lr", "run/seed=1"), stored("weight-decay", "run/seed=1")) == (2 * 1e-3, 0.01)
+
+
+@pytest.mark.parametrize("ranks", ["", "--virtual 3 --strategy gossip"])
+def test_the_training_loss_is_of_the_last_steps_also_across_an_epoch_and_a_resume(train, here, ranks):
+    np.save("web.npy", np.arange(1780) % 11)  # 40 steps an epoch
+    assert train(f"--global-batch 10 --lr 0.01 --warmup-steps 0 --steps 40 {ranks}")[0] == 0
+    out = here("--resume", "run", "--steps", 41)[1]
+    steps, summary = lines("step"), json.loads(Path("run/summary.json").read_text())
+    assert [one["epoch"] for one in steps[-3:]] == [1, 1, 2]
+    end = np.mean([one["loss"] for one in steps[-3:]])
+    assert end < 0.8 * lines("epoch")[0]["train_loss"]
+    assert (summary["final_train_loss"], summary["train_loss"]) == pytest.approx((end, steps[-1]["loss"]))
+    assert re.search(f"training loss +│ {end:#.4g} ", out)
+    del summary["final_train_loss"]  # as in an older run
+    Path("run/summary.json").write_text(json.dumps(summary))
+    assert here("report", "run", "-o", "run.html")[0] == 0
+    assert re.search(rf"training loss(<[^>]*>|\s)+{end:.4g}\b", Path("run.html").read_text())
+
+
+def test_the_end_is_no_longer_than_an_epoch_and_its_steps_count_by_their_samples():
+    steps = [{"loss": 9.0, "samples": 3, "epoch": 1 + step // 2} for step in range(198)]
+    steps += [{"loss": 1.0, "samples": 3, "epoch": 100}, {"loss": 5.0, "samples": 1, "epoch": 100}]
+    assert final_mean(steps) == 2

@@ -112,7 +112,7 @@ def _summaries(sheet: Sheet, runs: Sequence[RunData]) -> None:
             for name in one.results[one.has_score :]
             if name.replace("_", " ") not in own
         },
-        "training loss": [last(run, "train_loss") for run in runs],
+        "training loss": ["" if (loss := run.final_loss) is None else f"{loss:.4g}" for run in runs],
         "best epoch": [_best(run) for run in runs],
     }
     training = {
@@ -356,7 +356,8 @@ def _curves(sheet: Sheet, runs: Sequence[RunData]) -> None:
                 series=lines,
                 switches=True,
             )
-    sheet.text("p", "The training loss is a moving mean over up to 4 % of the steps.", class_="faint")
+    curve = "The curve of the training loss is a moving mean over up to 4 % of the steps."
+    sheet.text("p", f"{curve} The result is the mean of the last 5 %, and of one epoch at most.", class_="faint")
 
 
 POINTS = 400

@@ -28,7 +28,7 @@ from mpitrain.engines.watch.autopsy import read as read_flights
 from mpitrain.errors import ScheduleError, UsageError
 from mpitrain.interconnect import Network
 from mpitrain.training.loop.profiling import profile_listings
-from mpitrain.training.loop.results import Listing, check_details
+from mpitrain.training.loop.results import Listing, check_details, final_mean
 from mpitrain.training.loop.time_shares import TOGETHER, WORTH_SHOWING
 from mpitrain.training.loop.timeline import A_STEP, MEMORY, OF_WHICH_DATA
 from mpitrain.training.store.experiment import Experiment
@@ -245,6 +245,12 @@ class RunData:
         return self.results[0] if self.has_score else "loss"
 
     @property
+    def final_loss(self) -> float | None:
+        """The training loss of the end, or of the latest steps if the run has not ended."""
+        known = self.summary.get("final_train_loss"), final_mean(self.steps), self.summary.get("train_loss")
+        return next((loss for loss in known if loss is not None), None)
+
+    @property
     def events(self) -> list[Line]:
         """The lines of the metrics that tell of failures, hosts and members."""
         return [line for line in self.lines if line["kind"] in EVENTS]
@@ -279,6 +285,7 @@ SUMMARY: dict[str, Any] = {
     "stopped": str | None, "details": dict | None, "held_out_samples": int | None, "parameters": int | None,
     "useful_share": NUMBER | None, "failures": list, "total_seconds": NUMBER, "training_seconds": NUMBER | None,
     "apart": NUMBER | None, "shown_own_score": str | None, "shown_worst_own_score": str | None,
+    "final_train_loss": NUMBER | None,
 }  # fmt: skip
 """What a page shows of it."""
 

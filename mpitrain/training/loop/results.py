@@ -1,7 +1,7 @@
-"""The details of an evaluation in words and tables, for the summary, `mpitrain eval` and the report."""
+"""The results of a run in numbers, words and tables, for the summary, `mpitrain eval` and the report."""
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -23,6 +23,9 @@ IMBALANCED = 1.5
 MOST_LEAD_TIMES = 6
 """Columns of the table of a forecast on a screen."""
 
+END = 20
+"""The end of a training is the last of so many equal parts."""
+
 
 class Listing(NamedTuple):
     """A table of text with a title. The first column names the rows; the others hold numbers."""
@@ -30,6 +33,18 @@ class Listing(NamedTuple):
     title: str
     head: Sequence[str]
     rows: Sequence[Sequence[str]]
+
+
+def final_mean(steps: Iterable[Mapping[str, Any]], name: str = "loss") -> float | None:
+    """Return the mean of a value at the end of a training, given the metrics of its `steps`; None if none has it.
+
+    The end is the last 5 % of the steps that have the value, but no more than an epoch has. Each counts by its samples.
+    """
+    found = [(line[name], line.get("samples") or 1, line.get("epoch", 1)) for line in steps if name in line]
+    if not found:
+        return None
+    values, samples, _ = np.array(found[-math.ceil(len(found) / max(END, found[-1][2])) :], float).T
+    return float(values @ (samples / samples.sum()))
 
 
 def beside_guessing(details: Details | None) -> dict[str, str]:

@@ -35,6 +35,7 @@ from mpitrain.training.loop.checks import HardwareChecks
 from mpitrain.training.loop.display import EpochEnd, display, terminal
 from mpitrain.training.loop.life import RunLife, record_calls
 from mpitrain.training.loop.profiling import MOST_ROWS, StepProfile, profile_listings
+from mpitrain.training.loop.results import final_mean
 from mpitrain.training.loop.run import Run
 from mpitrain.training.loop.signals import Asked, Questions, Signals
 from mpitrain.training.loop.start import OpenFolder, notes_of
@@ -669,6 +670,10 @@ class TrainingLoop(Run):
         if self.world.rank == 0:
             files.end_backlog()
             write_weights(files.weights, Weights(read(files.saved[trainer.done])), self._omitted)
+        names = [key.removeprefix("train_") for key in summary if key.startswith("train_")]
+        summary |= from_rank_0(  # only the metrics have the steps before a resume
+            self.world, lambda: {f"final_train_{name}": final_mean(files.step_lines(), name) for name in names}
+        )
         return summary | {"resumed_at": self._life.first} | ({} if self.stopped is None else {"stopped": self.stopped})
 
     def _finish(self, progress: str) -> dict[str, Any]:

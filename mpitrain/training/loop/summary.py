@@ -291,9 +291,10 @@ def result_rows(summary: Mapping[str, Any], task: Task) -> dict[str, str]:
     if summary["test_loss"] is not None:
         lines.setdefault("held-out loss", f"{summary['test_loss']:#.4g}")
         lines |= {f"  of which {name}": f"{summary[f'test_{name}']:#.4g}" for name in summary.get("loss_terms", ())}
-    training = {} if summary["train_loss"] is None else {"training loss": f"{summary['train_loss']:#.4g}"}
+    training = _named_results(summary, "final_train_", "training")
     if "learners" in summary:
-        lines, training = _named_results(summary, "test_", "held-out"), _named_results(summary, "train_", "training")
+        lines = _named_results(summary, "test_", "held-out")
+        training = _named_results(summary, "train_", "training") | training  # callbacks may have added some
     return (
         lines
         | training

@@ -31,7 +31,7 @@ import shutil
 import sys
 import time
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from itertools import chain, count
@@ -408,6 +408,13 @@ class RunFolder:
         """Return the lines of the metrics that tell of failures and of hosts."""
         with reading(self.metrics), self.metrics.open(errors="replace") as lines:
             return [json.loads(line) for line in lines if line.startswith(EVENTS_BEGIN) and line.endswith("\n")]
+
+    def step_lines(self) -> Iterator[dict[str, Any]]:
+        """Yield the lines of the metrics that are of steps, as far as they can be read."""
+        with suppress(OSError), self.metrics.open(errors="replace") as lines:
+            for line in (line for line in lines if line.startswith('{"kind": "step"')):
+                with suppress(*FAULTS):
+                    yield json.loads(line)
 
     def show_in_tensorboard(self) -> None:
         """Write the metrics from now on for TensorBoard, too."""

@@ -86,6 +86,7 @@ def test_no_file_in_the_folder_is_run_as_code(here, tmp_path):
         ((*JOIN, "--mesh", "pipeline=2", "--virtual", 2), "expected only data parallel ranks with --join"),
         (("run", "--survive", *JOIN), "--survive: expected none with --join"),
         (("submit", "--jobs", 2, "--dry-run"), "--jobs 2: expected 1 or more, with --join"),
+        (("submit", "--jobs", 257, *JOIN), "--jobs 257: expected at most 256"),
     ],
 )
 def test_what_cannot_join_is_refused_before_there_is_a_folder(here, tmp_path, arguments, words):
@@ -101,6 +102,19 @@ def test_submit_makes_an_array_of_members(here):
     assert "run=${1:-common}\n" in script
     assert '--join "$run"' in script
     assert "--resume" not in script
+    assert "#SBATCH --array=0-255\n" in here("submit", "--jobs", 256, "--dry-run", *JOIN)[1]
+
+
+def test_the_training_loss_of_a_member_is_of_its_last_steps_and_not_of_a_whole_round(here, tmp_path):
+    assert here("--strategy", "local(every=20)", "--join", "common", "--schedule-steps", 20, "--hidden", 16)[0] == 0
+    summary = json.loads((tmp_path / "common/summary.json").read_text())
+    assert summary["final_train_loss"] < 0.9 * summary["train_loss"]
+
+
+def test_a_member_that_names_no_rate_or_decay_takes_those_of_the_run(here):
+    assert here(*JOIN, "--steps", 1, "--lr", 0.03, "--weight-decay", 0.02)[0] == 0
+    assert "with --lr 0.03, found --lr 0.04" in here(*JOIN, "--steps", 1, "--lr", 0.04)[2]
+    assert here(*JOIN, "--steps", 1)[0] == 0
 
 
 def leave(*jobs):

@@ -43,6 +43,7 @@ from mpitrain.training.loop.joined.ledger import Ledger, Report, Rules
 from mpitrain.training.loop.joined.member import Member
 from mpitrain.training.loop.joined.same_program import difference_from, readings_of
 from mpitrain.training.loop.joined.worker import TrainerWorker, arrays_of
+from mpitrain.training.loop.results import final_mean
 from mpitrain.training.loop.signals import Signals
 from mpitrain.training.loop.summary import show, summarise
 from mpitrain.training.store.checkpoint import FROZEN, Origin, Weights, read, write_weights
@@ -216,6 +217,7 @@ class Joining:
         summary = summarise(trainer, worker.shares, worker.train_loss, worker.held_out, seconds)
         in_steps = sum(worker.shares.step_seconds)
         summary |= {"training_seconds": in_steps, "resumed_at": 0, "stalls": []}
+        summary["final_train_loss"] = final_mean(worker.steps)
         summary |= {"member": {"name": self.name, "rounds": member.counted, "share_in_steps": in_steps / seconds}}
         summary |= {} if worker.stopped is None else {"stopped": worker.stopped}
         if has_ended:

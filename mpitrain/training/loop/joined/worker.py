@@ -56,6 +56,7 @@ class TrainerWorker(Run):
         held_out: The latest evaluation, on this member's samples.
         totals: The sums over the steps since the one before.
         shares: The times of its steps.
+        steps: The metrics of this member's own steps that have a loss. The run's have only those of whole rounds.
     """
 
     def __init__(
@@ -66,6 +67,7 @@ class TrainerWorker(Run):
         self.held_out: Evaluation | None = None
         self.totals, self.shares = EpochTotals(), TimeShares(self.world)
         self.train_loss: float | None = None
+        self.steps: list[dict[str, float]] = []
 
     @contextmanager
     def training(self, progress: str) -> Iterator[None]:
@@ -123,8 +125,11 @@ class TrainerWorker(Run):
         if trainer.done % RESOLVED == 0:
             self.shares.resolve()
         self.call("after_step", done)
-        self._screen.step(done._replace(step=step + 1, epoch=min(samples, ledger.total - 1) // ledger.pool + 1))
+        epoch = min(samples, ledger.total - 1) // ledger.pool + 1
+        self._screen.step(done._replace(step=step + 1, epoch=epoch))
         results = {"loss": done.loss} if done.has_loss else {}
+        if results and math.isfinite(done.loss):
+            self.steps.append({**results, "samples": done.samples, "epoch": epoch})
         results |= {trainer.task.score.key: done.score} if done.targets else {}
         return done.samples, {**results, "lr": done.lr, **done.terms, **self._hooks.take_logged()}
 
