@@ -591,13 +591,16 @@ class Decoder:
 
     def _array(self, tree: Any, own: Any, encoded: Encoded) -> Any:
         dtype, shape = dtype_named(tree["dtype"]), tuple(tree["shape"])
-        if tree["name"] not in encoded.arrays:
+        if "fill" in tree:  # one number stands for all; see training/weights/exported_state.py
+            array = np.full(shape, tree["fill"])
+        elif tree["name"] not in encoded.arrays:
             return np.empty(shape, dtype) if 0 in shape else own
-        array = np.array(encoded.arrays[tree["name"]], order="C")
-        if tree.get("as_bytes"):
-            array = array.astype(np.uint8).view(dtype)
+        elif tree.get("as_bytes"):
+            array = np.array(encoded.arrays[tree["name"]], np.uint8, order="C").view(dtype)
         elif dtype.kind == "c":
-            array = array.astype(np.finfo(dtype).dtype).view(dtype)
+            array = np.array(encoded.arrays[tree["name"]], np.finfo(dtype).dtype, order="C").view(dtype)
+        else:
+            array = np.array(encoded.arrays[tree["name"]], order="C")
         array = array.astype(dtype, copy=False).reshape(shape)
         if "as" in tree:
             number = array.item() if tree["as"] == "number" else array[()]
@@ -654,7 +657,8 @@ class Decoder:
         if tree["kind"] == "dict":
             pairs = ((self._value(key, MISSING, encoded), one) for key, one in tree["items"])
             known = {} if own is MISSING else own
-            return [(key, self._value(one, known.get(key, MISSING), encoded)) for key, one in pairs]
+            stored = [(key, self._value(one, known.get(key, MISSING), encoded)) for key, one in pairs]
+            return [*known.items(), *stored] if tree.get("is_partial") else stored
         known = dict(enumerate(own)) if isinstance(own, list | tuple | deque) else {}
         return [self._value(one, known.get(at, MISSING), encoded) for at, one in enumerate(tree.get("items", ()))]
 

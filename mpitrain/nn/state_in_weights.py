@@ -6,10 +6,12 @@
 
 So the attributes go with the weights to checkpoints, best weights, exports and other trainers. A checkpoint has all.
 In its JSON, `in_files` marks the part of an attribute that goes into weight files, which people share. If it is
-`in_doubt` whether the outputs need the rest, such a file notes that it `lacks` the rest.
+`in_doubt` whether the outputs need the rest, such a file notes that it `lacks` the rest. Of a constant, it then has a
+`checksum`, since the program that loads the file may have made the same arrays.
 """
 
 import json
+import zlib
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -20,7 +22,18 @@ from mpitrain.base.process.ownership import is_ours, package_of
 from mpitrain.errors import UsageError
 from mpitrain.nn.container import Wrapper, joined
 from mpitrain.nn.layer import Layer
-from mpitrain.nn.state_encoding import MISSING, OWN, Decoder, Encoded, Encoder, names_in, not_stored_by, public_tree
+from mpitrain.nn.state_encoding import (
+    MISSING,
+    OWN,
+    Attributes,
+    Decoder,
+    Encoded,
+    Encoder,
+    digest_of,
+    names_in,
+    not_stored_by,
+    public_tree,
+)
 
 INDEX = "stored_attributes"
 FIELDS = ("tree", "arrays", "constant", "own_values")
@@ -105,7 +118,12 @@ def as_weights(path: str, attributes: Mapping[str, Stored], taken: Collection[st
         index[name] = {"tree": tree, "arrays": keys, "constant": is_constant, "own_values": own_values}
         index[name] |= {"constants": list(constants)} if constants else {}
         index[name] |= {} if in_files is None else {"in_files": public_tree(in_files, name), "in_doubt": is_in_doubt}
+        index[name] |= {"checksum": _checksum(value)} if is_in_doubt and is_constant else {}
     return found | _as_entry(path, index)
+
+
+def _checksum(value: Encoded) -> str:
+    return digest_of([zlib.crc32(np.ascontiguousarray(one).data) for one in value.arrays.values()])
 
 
 def _as_entry(path: str, index: Mapping[str, Any]) -> dict[str, np.ndarray]:
@@ -122,13 +140,13 @@ def _indexes(weights: Mapping[str, Any]) -> Iterator[tuple[str, dict[str, dict[s
         yield key.rpartition(".")[0], index
 
 
-def arrays_in(tree: Any) -> Iterator[dict[str, Any]]:
+def _arrays_in(tree: Any) -> Iterator[dict[str, Any]]:
     """Yield the trees of the arrays in a tree."""
     if isinstance(tree, dict) and tree["kind"] == "array":
         yield tree
     elif isinstance(tree, dict | list):
         parts = tree if isinstance(tree, list) else [*tree.get("items", ()), *tree.get("attributes", {}).values()]
-        yield from (array for part in parts for array in arrays_in(part))
+        yield from (array for part in parts for array in _arrays_in(part))
 
 
 def for_a_file(weights: Mapping[str, Any]) -> dict[str, Any]:
@@ -137,10 +155,11 @@ def for_a_file(weights: Mapping[str, Any]) -> dict[str, Any]:
     for path, index in _indexes(weights):
         for name, one in [(name, one) for name, one in index.items() if "in_files" in one]:
             tree = one.pop("in_files")
-            kept = {array["name"] for array in arrays_in(tree)}
+            kept = {array["name"] for array in _arrays_in(tree) if "fill" not in array}
             for key in one["arrays"].keys() - kept:
                 found.pop(joined(path, one["arrays"].pop(key)), None)
             one |= {"tree": tree, "lacks": one.pop("in_doubt")}
+            one["constants"] = [key for key in one.get("constants", ()) if key in kept]
             if tree == OWN and not one["lacks"]:
                 del index[name]
         del found[joined(path, INDEX)]
@@ -151,13 +170,23 @@ def for_a_file(weights: Mapping[str, Any]) -> dict[str, Any]:
 def refuse_lacking(weights: Mapping[str, Any], holders: Mapping[str, Layer] | None = None) -> None:
     """Raise `UsageError` if a file's `weights` lack an attribute that the layers `holders` (default: any) may need."""
     for path, index in _indexes(weights):
-        for name in (name for name, one in index.items() if one.get("lacks")):
-            if holders is None or (path in holders and name not in omitted_names(holders[path])):
+        for name, one in index.items():
+            if one.get("lacks") and not _can_do_without(holders, path, name, one.get("checksum")):
                 raise UsageError(
                     f"{joined(path, name)}: the outputs may need this attribute, but a file of weights lacks it, as "
-                    f"it may hold samples; make it in __init__ as an array of its final shape, or if they do not need "
-                    f'it, set not_stored = ("{name}",) in the class, and train one more step'
+                    f'it may hold samples; set as_stored = ("{name}",) in the class if they need it, or else '
+                    f'not_stored = ("{name}",), and train one more step'
                 )
+
+
+def _can_do_without(holders: Mapping[str, Layer] | None, path: str, name: str, checksum: str | None) -> bool:
+    """Return whether the layer at `path` stores no such attribute, or can have its own constant with that checksum."""
+    if holders is None:
+        return checksum is not None
+    if (layer := holders.get(path)) is None or name in omitted_names(layer):
+        return True
+    own = Attributes({name: vars(layer).get(name)}, (), package_of(type(layer)), are_weights=True)
+    return _checksum(own.made[name]) == checksum
 
 
 def _stored_in(weights: Mapping[str, Any]) -> Iterator[tuple[str, str, Stored, list[str]]]:
@@ -225,10 +254,11 @@ def give_attributes(
         space, package = copies.get(path, vars(layer)), package_of(type(layer))
         present = space.get(name, MISSING)
         given = Encoder(package).encode(name, present)
-        if isinstance(present, Layer) or (keeps_shapes and given.has_arrays and _shapes(given) != _shapes(value)):
+        fits = _shapes(value).items() <= _shapes(given).items()  # a file may have only some of the arrays
+        if isinstance(present, Layer) or (keeps_shapes and given.has_arrays and not fits):
             continue
         is_wanted = name in vars(layer).get(CHANGING, ()) or name in names_in(layer, "as_stored")
-        is_alike = is_constant and given.has_arrays and _shapes(given) == _shapes(value)
+        is_alike = is_constant and given.has_arrays and fits
         compared = [key for key, one in given.arrays.items() if is_alike or (key in constants and one.ndim)]
         if not (is_wanted or all(_is_close(given.arrays[key], value.arrays.get(key)) for key in compared)):
             raise UsageError(
@@ -237,8 +267,9 @@ def give_attributes(
                 f'("{name}",) to keep its own'
             )
         if is_constant and given.has_arrays:
-            if not _needs_stored_arrays(given, value):
-                continue
+            pairs = ((given.arrays[key], np.asarray(one)) for key, one in value.arrays.items())
+            if not fits or all(mine.tobytes() == theirs.tobytes() for mine, theirs in pairs):
+                continue  # with other shapes, the model was built for other inputs, such as a longer sequence
             value = given._replace(arrays=value.arrays, generators={})  # the rest of it is the program's to say
         with parsing(f"{joined(path, name)}: damaged", "expected the shape that it was stored with", *DAMAGE):
             restored = Decoder(package, xp, in_place=not is_constant).restored(value, present)
@@ -249,15 +280,6 @@ def give_attributes(
 
 def _shapes(value: Encoded) -> dict[str, tuple[int, ...]]:
     return {name: np.shape(array) for name, array in value.arrays.items()}
-
-
-def _needs_stored_arrays(given: Encoded, stored: Encoded) -> bool:
-    """Return whether a constant attribute's arrays have the shapes of the `stored` arrays, but other contents.
-
-    With other shapes the model was built for other inputs, such as a longer sequence, and keeps its arrays.
-    """
-    pairs = ((array, np.asarray(stored.arrays[name])) for name, array in given.arrays.items())
-    return _shapes(given) == _shapes(stored) and any(own.tobytes() != theirs.tobytes() for own, theirs in pairs)
 
 
 def _is_close(own: np.ndarray, stored: Any) -> bool:

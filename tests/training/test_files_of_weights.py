@@ -2,6 +2,7 @@
 
 from collections import deque
 from dataclasses import dataclass, make_dataclass
+from functools import partial
 from types import SimpleNamespace
 
 import numpy as np
@@ -59,8 +60,12 @@ def train(world, model, folder, callbacks=(), **options):
         return trainer.predict(1000 * POINTS), dict(trainer.weights())
 
 
+def forms_of(row):
+    return row.tobytes(), row.tobytes().hex().encode(), repr(float(row[0])).encode(), np.float64(row[0]).tobytes()
+
+
 def samples_in(content):
-    return sum(row.tobytes() in content or repr(float(row[0])).encode() in content for row in POINTS)
+    return sum(any(form in content for form in forms_of(row)) for row in POINTS)
 
 
 def export(folder):
@@ -137,27 +142,212 @@ def test_what_an_earlier_training_has_left_is_not_made_by_the_program(tmp_path):
         assert samples_in((tmp_path / name / "weights.safetensors").read_bytes()) == 0
 
 
+class Stateful(nn.Module):
+    """A linear layer behind `use(self, x)`. It has the attributes `made`; `learn(self, x)` runs in each step."""
+
+    local_batch = True
+
+    def __init__(self, made, learn=None, use=None):
+        self.linear, self._how = nn.Linear(5, 2), (learn, use)
+        vars(self).update(made())
+
+    def __call__(self, x):
+        learn, use = self._how
+        x = np.array(nn.stop_gradient(x))
+        if self.training and len(x) and learn:
+            learn(self, x)
+        return self.linear(use(self, x) if use else x)
+
+
+def zeros(*shape):
+    return np.zeros(shape, np.float32)
+
+
+def write(array, x):
+    array[: len(x)] = x
+
+
+def beside_mean(self, x):
+    self.stats["mean"] += x.mean(axis=0) / 10
+    self.stats["row"][:] = x[0]
+    self.stats["plain"] = x[0].tolist()
+    self.stats[x[0].tobytes()] = 1
+
+
+def in_a_pair(self, x):
+    self.pair = [self.pair[0] + x.mean(axis=0) / 10, x[0]]
+
+
+def at_first(self, x):
+    if self.first is None:
+        self.first, self.mean = x, x.mean(axis=0) / 2
+
+
+def in_one_buffer(self, x):
+    self.buffer[0] += x.mean(axis=0) / 10
+    self.buffer[1] = x[0]
+
+
+def count_sites(self, x):
+    for site in site_of(x):
+        self.sites[f"site {site}"] += 0.1
+
+
+def site_of(x):
+    return (np.nan_to_num(x[:, 0]) * 10).astype(int) % 60
+
+
+def with_view():
+    return {"buffer": (buffer := zeros(2, 5)), "mean": buffer[0]}
+
+
+def with_closure():
+    return {"mean": (mean := zeros(5)), "centre": lambda x: x - mean}
+
+
+def add_mean(self, x):
+    self.mean += x.mean(axis=0) / 10
+
+
+KINDS = {
+    "an unread array": (lambda: {"recent": zeros(8, 5)}, lambda self, x: write(self.recent, x)),
+    "a constant table": (lambda: {"rows": POINTS, "list": list(POINTS), "by id": dict(enumerate(POINTS))},),
+    "a table that training reads": (lambda: {"rows": POINTS}, lambda self, x: setattr(self, "near", self.rows @ x[0])),
+    "a table beside a constant": (
+        lambda: {"table": {"mean": POINTS.mean(axis=0), "rows": POINTS, "plain": POINTS.tolist()}},
+        None,
+        lambda self, x: x - self.table["mean"],
+    ),
+    "rows beside a mean": (
+        lambda: {"stats": {"mean": zeros(5), "std": zeros(5) + 2, "row": zeros(5), "plain": [0.0] * 5}},
+        beside_mean,
+        lambda self, x: (x - self.stats["mean"]) / self.stats["std"],
+    ),
+    "a single cell": (dict, lambda self, x: setattr(self, "cell", float(x[0, 0]))),
+    "dates and names": (lambda: {"dates": np.arange(3).astype("M8[D]"), "names": np.array(["Ann"]), "rows": POINTS},),
+    "a row in a pair": (lambda: {"pair": [zeros(5), zeros(5)]}, in_a_pair, lambda self, x: x - self.pair[0]),
+    "a batch as a flag": (
+        lambda: {"first": None},
+        at_first,
+        lambda self, x: x if self.first is None else x - self.mean,
+    ),
+    "a log whose length counts": (
+        lambda: {"log": []},
+        lambda self, x: self.log.append(x),
+        lambda self, x: x + len(self.log),
+    ),
+    "a needed view": (with_view, in_one_buffer, lambda self, x: x - self.mean),
+    "a mean in a closure": (with_closure, lambda self, x: self.mean.__iadd__(0.1), lambda self, x: self.centre(x)),
+    "a mean for missing values": (
+        lambda: {"mean": zeros(5)},
+        add_mean,
+        lambda self, x: np.where(np.isnan(x), self.mean, x),
+    ),
+    "a mean for each site": (
+        lambda: {"sites": {f"site {site}": zeros(5) for site in range(60)}},
+        count_sites,
+        lambda self, x: x - np.float32([self.sites[f"site {site}"] for site in site_of(x)]).reshape(x.shape),
+    ),
+}
+
+
+@pytest.mark.parametrize("ranks", [1, pytest.param(3, marks=thorough)])
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_file_has_each_single_array_only_if_the_outputs_need_it(tmp_path, kind, ranks):
+    inputs = np.concatenate([POINTS, POINTS[:1] * [1, np.nan, 1, 1, 1]], dtype=np.float32)
+
+    def main(world):
+        trainer = Trainer(world, Stateful(*KINDS[kind]), NUMBERS, SAMPLES, lr=0.05, global_batch=8, epochs=1)
+        fit(trainer, tmp_path, progress="none")
+        return trainer.predict(inputs)
+
+    predicted = virtual.run(main, ranks=ranks).results[0]
+    assert samples_in((tmp_path / "weights.safetensors").read_bytes()) == 0
+    nn.load_weights(model := Stateful(*KINDS[kind]), open_weights(tmp_path / "weights.safetensors"))
+    np.testing.assert_allclose(model.predict(inputs), predicted, atol=1e-5)
+
+
+@pytest.mark.thorough
+def test_a_few_sites_are_a_table_although_the_trial_does_not_see_all():
+    def use(self, x):
+        return x - np.float32([self.means[2 if row[1] == 77 else int(row[0] > 0)] for row in x]).reshape(x.shape)
+
+    def learn(self, x):
+        self.means = [mean + 1 for mean in self.means]
+
+    model = Stateful(lambda: {"means": [zeros(5)] * 3}, learn, use)
+    trainer = Trainer(SoloWorld(), model, NUMBERS, SAMPLES, lr=0.05, global_batch=8)
+    trainer.step()
+    assert dict(trainer.weights())["means.2"].tolist() == [1] * 5
+
+
+def test_the_class_may_name_an_unread_array_and_a_checkpoint_has_it_anyway(tmp_path):
+    def model():
+        made = {"named": zeros(8, 5), "other": zeros(8, 5), "as_stored": ("named",)}
+        return Stateful(lambda: made, lambda self, x: (write(self.named, x), write(self.other, x)))
+
+    _, weights = train(SoloWorld(), trained := model(), tmp_path, epochs=1)
+    assert "other" not in weights
+    np.testing.assert_array_equal(weights["named"], trained.named)
+    assert samples_in(mpitrain.load(tmp_path, model()).other.tobytes()) == 8
+
+
+def test_one_rank_alone_gets_weights_without_samples():
+    def main(world):
+        trainer = Trainer(world, Stateful(*KINDS["a table beside a constant"]), NUMBERS, SAMPLES, lr=1, global_batch=8)
+        trainer.step()
+        weights = dict(trainer.weights()) if world.rank == 0 else {}
+        trainer.step()
+        return weights
+
+    weights = virtual.run(main, ranks=2).results[0]
+    assert "table.mean" in weights
+    assert samples_in(b"".join(one.tobytes() for one in weights.values())) == 0
+
+
 class Talker(nn.Module):
     local_batch = True
 
-    def __init__(self, world):
-        self.world, self.linear = world, nn.Linear(5, 2)
+    def __init__(self, world, always=False, gain=2, **names):
+        self.world, self.linear, self.always = world, nn.Linear(5, 2), always
+        self.total, self.rows, self.gain = zeros(5), POINTS, zeros(5) + gain
+        vars(self).update(names)
 
     def __call__(self, x):
-        if self.training:
-            self.total = self.world.allreduce(np.array(nn.stop_gradient(x)).sum(axis=0)) / 100
-            self.norm = float(np.linalg.norm(self.total))
-        return self.linear(x - getattr(self, "total", 0))
+        if self.training or self.always:
+            total = self.world.allreduce(np.array(nn.stop_gradient(x)).sum(axis=0)) / 100
+            self.total = total if self.training else self.total
+        return self.linear((x - self.total) * self.gain)
+
+
+def test_a_module_that_communicates_only_in_training_is_judged(tmp_path):
+    predicted, _ = virtual.run(lambda world: train(world, Talker(world), tmp_path), ranks=2).results[0]
+    assert samples_in((tmp_path / "weights.safetensors").read_bytes()) == 0
+    nn.load_weights(model := Talker(SoloWorld()), open_weights(tmp_path / "weights.safetensors"))
+    np.testing.assert_allclose(model.predict(1000 * POINTS), predicted, rtol=1e-4)
 
 
 def test_an_attribute_that_no_trial_can_judge_is_refused_by_its_name(tmp_path, capsys):
-    virtual.run(lambda world: train(world, Talker(world), tmp_path / "run"), ranks=2)
+    def main(world, folder, callbacks=(), **names):
+        trainer = Trainer(world, Talker(world, True, **names), NUMBERS, SAMPLES, lr=0.05, global_batch=8, epochs=1)
+        fit(trainer, tmp_path / folder, callbacks=callbacks, progress="none")
+
+    virtual.run(partial(main, folder="run"), ranks=2)
     assert export(tmp_path / "run") == 2
     assert "total: the outputs may need this attribute" in capsys.readouterr().err
     with pytest.raises(UsageError, match="total: the outputs may need"):
         nn.load_weights(Talker(SoloWorld()), open_weights(tmp_path / "run/weights.safetensors"))
-    assert open_weights(tmp_path / "run/weights.safetensors")["norm"] > 0
-    assert mpitrain.load(tmp_path / "run", Talker(SoloWorld())).total.shape == (5,)
+    assert mpitrain.load(tmp_path / "run", Talker(SoloWorld(), True)).total.any()
+    with pytest.raises(UsageError, match=r'set as_stored = \("total",\)'):
+        virtual.run(lambda world: main(world, "best", [KeepBest()]), ranks=2)
+
+    virtual.run(partial(main, folder="named", as_stored=("total",)), ranks=2)
+    assert export(tmp_path / "named") == 0
+    assert samples_in((tmp_path / "named.safetensors").read_bytes()) == 0
+    nn.load_weights(model := Talker(SoloWorld()), open_weights(tmp_path / "named.safetensors"))
+    assert model.total.any()
+    with pytest.raises(UsageError, match="gain: the outputs may need"):
+        nn.load_weights(Talker(SoloWorld(), gain=3), open_weights(tmp_path / "named.safetensors"))
 
 
 class Masked(nn.Module):

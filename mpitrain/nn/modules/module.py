@@ -155,7 +155,8 @@ class Module(Inlined):
         ties: Tied weights, as for `Container`: `self.ties = {"head.weight": "embed.weight"}`.
         not_stored: The names of attributes that no run is to store, such as a large table. It stores all other arrays,
             and whatever else the training changes.
-        as_stored: The names of constant arrays that get a run's numbers, even if this model was built with others.
+        as_stored: The names of attributes that files of weights have even if the outputs do not need them. A constant
+            among them gets the stored numbers, even if this model was built with others.
         static: Set it in a class whose code never branches on data. `graphs=True` needs it. On a GPU, the code must not
             draw random numbers or take arrays from the host, either.
         positionwise: Set it in a class whose code computes each position of a sequence alone. Sequence ranks need it.

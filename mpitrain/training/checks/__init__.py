@@ -11,6 +11,6 @@ after an evaluation           TrainingLoop._evaluate          diagnosis.py, if t
 after steps 1, 2, 4 ... last  BaseTrainer._count_steps        same_model.py: the learning rates
 at a start, evaluation, save  HardwareChecks, loop/checks.py  hardware.py; same_model.py: the learning rates
 at a start, save or resume    ProgramTrials, loop/edits.py    trial.py, which uses readings.py
-for a file of weights         BaseTrainer.weights, state_of   trial.py: which state of custom layers the outputs need
+for a file of weights         BaseTrainer.weights, state_of   same_outputs.py: which attributes the outputs need
 in a program's tests          mpitrain.testing                first_difference.py
 """

@@ -19,12 +19,11 @@ import zlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cached_property, partial
-from itertools import product
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.base.array import namespace, to_host
+from mpitrain.base.array import namespace
 from mpitrain.base.graph import Graph, arrays_of
 from mpitrain.base.process.global_generators import seeded
 from mpitrain.base.process.ownership import is_ours
@@ -127,12 +126,13 @@ class FirstSamples(NamedTuple):
     repeats: bool
 
 
-def first_samples(samples: Any) -> FirstSamples:
-    """Read the first training samples, and leave all generators as they were."""
+def first_samples(samples: Any, indices: np.ndarray | None = None) -> FirstSamples:
+    """Read the first training samples, or those at `indices`, and leave all generators as they were."""
+    indices = np.arange(min(2, samples.count)) if indices is None else indices
     generators, found = Generators(reachable(samples, through_all=True)), []
     for _ in range(2):
         with seeded((0,)):
-            batch = as_batch(samples.batch(np.arange(min(2, samples.count))), name_of(samples))
+            batch = as_batch(samples.batch(indices), name_of(samples))
         found.append(pickle.dumps(batch))
         has_drawn = generators.have_drawn()
         generators.put_back()
@@ -168,7 +168,9 @@ def form_of_packed(targets: np.ndarray) -> InputForm:
 
 
 class Trial:
-    """The trials that take readings of one `learner`: of its model, loss, schedule and data. Methods are collective.
+    """The trials that take readings of one `learner`: of its model, loss, schedule and data.
+
+    The methods are collective in `world`, which is the learner's by default.
 
     Attributes:
         form: The form of the seeded inputs.
@@ -176,8 +178,9 @@ class Trial:
         draws: Whether tested code has drawn random numbers that the run's seed does not determine, or keeps state.
     """
 
-    def __init__(self, learner: LearnerState):
-        self._learner, self._world = learner, learner.world
+    def __init__(self, learner: LearnerState, world: World | None = None):
+        self._learner = learner
+        self._world = learner.world if world is None else world
         self._model: Layer = getattr(learner, "network", learner.model)  # of a `StepTrainer`, without its wrapper
         self._errors: list[BaseException] = []  # of the program's code in the present trial
         self._useless: set[str] = set()  # the readings that have failed, and are not tried again
@@ -229,48 +232,37 @@ class Trial:
         is_steady, is_kept = (Reading.of(first, one, learner.precision).is_steady for one in (again, second))
         return first_rank(self._world, is_steady and not is_kept) is not None
 
-    def after_forwards(self, look: Callable[[], object]) -> None:
-        """Call `look` after each of a few forwards, in evaluation and training mode, unless the model holds a world."""
-        for batch, training in product(self._batches[-2:], (False, True)):
-            with self._all_put_back():
-                self._one_output(training, batch)
-                look()
+    def can_repeat(self) -> bool:
+        """Return whether the model may get any inputs and attributes: an error must not leave other ranks waiting."""
+        if self._example is None:
+            return True
+        return self._world is self._learner.world and self.outputs() is not None and not self.communicates
 
-    def comparison(self) -> Callable[[Callable[[], object]], bool] | None:
-        """Return a function that tests if a change leaves all outputs identical; None if no outputs are repeatable."""
-
-        def outputs(batch: Batch | None, change: Callable[[], object] = lambda: None) -> list[np.ndarray] | None:
-            with self._all_put_back():
-                change()
-                found = self._one_output(False, batch)
-            return None if self._errors else [to_host(one) for one in flattened(found)[0] if is_array(one)]
-
-        def are_same(one: list[np.ndarray] | None, other: list[np.ndarray] | None) -> bool:
-            is_same = one is not None and other is not None and len(one) == len(other)
-            is_same = is_same and all(map(partial(np.array_equal, equal_nan=True), one or (), other or ()))
-            return first_rank(self._world, not is_same) is None
-
-        usual = [(batch, found) for batch in self._batches if are_same(found := outputs(batch), outputs(batch))]
-        return (lambda change: all(are_same(found, outputs(one, change)) for one, found in usual)) if usual else None
-
-    @cached_property
-    def _batches(self) -> list[Batch | None]:
-        """The test batches: None for the seeded inputs, then some held-out and some training samples."""
+    def sample_batches(self) -> list[Batch]:
+        """Return copies of the first and last held-out samples, and of training samples from all over the data set."""
         learner, samples = self._learner, self._learner.samples
-        if self._example is not None:
-            return []
-        found = [None, *([self._first_held_out] if samples.test_count else [])]
+        count = HELD_OUT if self.form["rows"] > 1 else 1
+        found = []
+        if samples.test_count:
+            found += [self._first_held_out, self._held_out_from(max(0, samples.test_count - count))]
         if learner.batches.slab is None and not isinstance(samples, Stream):
+            spread = np.linspace(0, samples.count - 1, 2 * count, dtype=int)
             with apart_from_programs(self._world):
-                found.append(learner.batches.checked(first_samples(samples).batch))
+                found += [learner.batches.checked(first_samples(samples, spread[at::2]).batch) for at in range(2)]
         return found
 
     @contextmanager
-    def _all_put_back(self) -> Iterator[None]:
+    def evaluating(self) -> Iterator[tuple[Callable[[Batch], list[Any] | None], ProgramState]]:
+        """Yield a function that returns a batch's outputs, or None after an error; and the state that is put back."""
+
+        def evaluate(batch: Batch) -> list[Any] | None:
+            found = self._one_output(False, batch)
+            return None if self._errors else found
+
         learner = self._learner
         roots = [self._model, *learner.attributes.workers().values()]
-        with learner.statistics_kept(), apart_from_programs(self._world, *roots), np.errstate(all="ignore"):
-            yield
+        with learner.statistics_kept(), apart_from_programs(self._world, *roots) as state, np.errstate(all="ignore"):
+            yield evaluate, state
 
     def _one_output(self, training: bool, batch: Batch | None = None) -> list[Any]:
         """Return the output for a `batch` or the seeded inputs in a list, which is empty if this rank has none."""
@@ -306,13 +298,16 @@ class Trial:
 
     @cached_property
     def _first_held_out(self) -> Batch:
+        return self._held_out_from(0)
+
+    def _held_out_from(self, start: int) -> Batch:
         learner = self._learner
         count = min(HELD_OUT if self.form["rows"] > 1 else 1, learner.samples.test_count)
         with apart_from_programs(self._world):
             generators = Generators(reachable(learner.samples, through_all=True))
-            batch = learner.batches.held_out(slice(0, count))
+            batch = learner.batches.held_out(slice(start, start + count))
             generators.put_back()
-        return batch
+        return batch._replace(inputs=rows_of(batch.inputs, slice(None)))  # the next read may fill the same buffer
 
     def _seeded_batch(self, targets: InputForm) -> Batch:
         inputs, _ = seeded_inputs(self.form)

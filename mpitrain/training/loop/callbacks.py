@@ -13,6 +13,7 @@ from mpitrain.base.messages.log import logger
 from mpitrain.base.scalars import NativeArguments
 from mpitrain.engines.agreement import agreed, from_rank_0
 from mpitrain.errors import UsageError
+from mpitrain.nn.state_in_weights import refuse_lacking
 from mpitrain.training.store.checkpoint import omitted_names, write_best
 from mpitrain.training.store.run_folder import about_best, cannot_write
 from mpitrain.training.trainer.base import StepDone
@@ -214,6 +215,7 @@ class KeepBest(Monitor):
         self._best = standing
         self._about = {"metric": self.metric, "value": standing.value, "step": run.step, "epoch": run.epoch}
         about, attributes = {**self._about, "loss": standing.loss}, trainer._attribute_weights(all_come=True)
+        agreed(run.world, lambda: refuse_lacking(attributes))  # no checkpoint may have these weights
 
         def write() -> None:
             weights = trainer._weight_blocks(omitted_names(run._omitted), to_all=False)

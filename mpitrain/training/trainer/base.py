@@ -21,7 +21,7 @@ from mpitrain.ops.product_precision import Products
 from mpitrain.parallel.strategies.strategy import NOTHING, Exchanged
 from mpitrain.training.batches.same_data import known_by
 from mpitrain.training.checks.same_model import compare_rates
-from mpitrain.training.checks.trial import Trial
+from mpitrain.training.checks.same_outputs import take_outputs
 from mpitrain.training.description.options import OWN
 from mpitrain.training.description.run import Description
 from mpitrain.training.scoring.evaluation import Evaluation
@@ -376,7 +376,8 @@ class BaseTrainer(FixedArguments, ABC):
 
     def _attribute_weights(self, all_come: bool = False) -> dict[str, np.ndarray]:
         """Return those of the `weights` that hold the attributes of custom layers, in new memory. Collective."""
-        found = (one.attributes.weights(one.shapes, partial(Trial, one), all_come) for one in self._learners.values())
+        learners = self._learners.values()
+        found = (one.attributes.weights(one.shapes, partial(take_outputs, one), all_come) for one in learners)
         return {name: array.copy() for arrays in found for name, array in arrays.items()}
 
     def _weight_blocks(self, but: Collection[str] = (), to_all: bool = True) -> Blocks:

@@ -1,213 +1,227 @@
-"""Choose which changing attributes of custom layers go into a weights file. The others may hold samples.
+"""Choose what a file of weights gets of the attributes of custom layers, which may hold samples.
 
-A file gets the first of these parts that gives the same outputs as the whole attribute, for any numbers in the rest:
+There is one rule for each *leaf* of an attribute: an array, a flat list, or another value inside a container. The file
+gets a leaf only if other numbers in it change the model's outputs. If only its absence changes them, the file gets
+zeros of its shape. Leaves among which the inputs choose, such as a mean for each site, are a *table*, and count as one.
 
-    declared    the arrays that the program created, if they keep their shapes; and its numbers and short strings
-    steady      everything except the arrays whose shapes depend on the batch
-    the whole
-
-If no trial can decide, the file gets single numbers, and records that the rest is missing; see nn/state_in_weights.py.
+Two kinds of attribute are not judged: one that `as_stored` names, and a *setting* of the program, which is a single
+number or word. If no trial can run, the file notes that it lacks the attribute; see nn/state_in_weights.py.
 """
 
 import json
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping
-from functools import cache, partial
-from math import prod
+from functools import partial
 from types import ModuleType
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
-from mpitrain.nn.state_encoding import LARGE, MISSING, OWN, Attributes, Decoder, Encoded
-from mpitrain.nn.state_in_weights import Stored, arrays_in
-from mpitrain.world import World
+from mpitrain.base.files.tensor_files import dtype_named
+from mpitrain.nn.state_encoding import MISSING, OWN, Attributes, Decoder, Encoded
+from mpitrain.nn.state_in_weights import Stored
 
-DECLARED, STEADY, WHOLE, IN_DOUBT = range(4)
-
-SPOILT = (-1e4, 1e4)
-"""Test values for the numbers that a file omits. One of the two flips the result of any ordinary comparison."""
+SPOILT = (-10_000, 0, 10_000)
+"""Other numbers for a leaf. One of them flips any ordinary comparison. A size fails at the first, before it is huge."""
 
 LONGEST_WORD = 32
 """The maximum length of a string that counts as a setting, such as the name of a phase."""
 
+TABLE = 16
+"""So many needed leaves side by side are a table. This bounds the number of trials."""
 
-class Forwards(Protocol):
-    """The trial forward passes that `NeededAttributes` runs; see checks/trial.py."""
+Leaf = tuple[Any, ...]
+"""The address of a leaf: the key of its attribute, such as `block/mean`, then its positions in the containers."""
 
-    def after_forwards(self, look: Callable[[], object]) -> None: ...
+Change = Callable[[Collection[int]], None]
+"""A function that changes attributes for one trial. It may write into the arrays whose ids it gets."""
 
-    def comparison(self) -> Callable[[Callable[[], object]], bool] | None: ...
+
+class Outputs(Protocol):
+    """A model's outputs for some test samples; see checks/trial.py. The methods are collective."""
+
+    def differ(self, change: Change) -> bool: ...
+
+    def count_changed(self, change: Change) -> int: ...
 
 
-class NeededAttributes:
-    """The parts of changing attributes that a model's outputs need, by keys such as `block/mean`.
+class Verdict(NamedTuple):
+    """An attribute's `leaves`; those whose numbers the outputs need; and those that must at least be `present`."""
 
-    `made` returns an attribute's value before any training, or None if it did not exist.
+    leaves: set[Leaf]
+    needed: set[Leaf]
+    present: set[Leaf]
+
+
+def is_single(tree: Any) -> bool:
+    """Return whether an attribute's tree is None, a single number or a word."""
+    if isinstance(tree, dict):
+        return tree["kind"] == "enum" or (tree["kind"] == "array" and not tree["shape"])
+    return not isinstance(tree, str) or len(tree) <= LONGEST_WORD
+
+
+def mark_for_files(key: str, stored: Stored, verdict: Verdict | None) -> Stored:
+    """Return an attribute with the part that a file gets. Without a `verdict` on these leaves, it is in doubt."""
+    if verdict is None or verdict.leaves != _leaves(stored.value.tree, (key,)).keys():
+        return stored if is_single(stored.value.tree) else stored._replace(in_files=OWN, is_in_doubt=True)
+    if verdict.needed == verdict.leaves:
+        return stored
+    unneeded = verdict.leaves - verdict.needed
+    return stored._replace(in_files=_edited(stored.value.tree, (key,), unneeded, 0, unneeded - verdict.present))
+
+
+class Judge:
+    """A search for the leaves that the outputs need.
+
+    Args:
+        stored: The attributes to judge, by key. They are the same on all ranks.
+        working: The watches of the layers that compute on this rank, by path.
+        made: Returns the value that the program has given an attribute before any training; None if it gave none.
+        xp: The array module of the device.
     """
 
-    def __init__(self, made: Callable[[str], Encoded | None]):
-        self._made = made
-        self._is_steady: dict[tuple[str, str], bool] = {}  # by key, and the name of an array
-        self._levels: dict[str, int] = {}
-
-    def sorted_out(self, stored: Mapping[str, Stored]) -> dict[str, Stored]:
-        """Mark the part of each attribute that a file gets, as the last trial found. Untested ones stay whole."""
-        found = dict(stored)
-        for key in _changing(stored):
-            level, whole = self._levels.get(key, WHOLE), stored[key].value.tree
-            if (tree := self._part(key, whole, level)) != whole:
-                found[key] = stored[key]._replace(in_files=tree, is_in_doubt=level == IN_DOUBT)
-        return found
-
-    def _part(self, key: str, tree: Any, level: int) -> Any:
-        """Return the part of an attribute's tree that a file gets at a `level`."""
-        if level == WHOLE or (level == IN_DOUBT and _is_few(tree)):
-            return tree
-        tree = _mapped(tree, lambda one: one if self._is_steady.get((key, _name(one)), True) else OWN)
-        return tree if level == STEADY else OWN if (made := self._made(key)) is None else declared(tree, made.tree)
-
-    def try_out(
+    def __init__(
         self,
-        world: World,
         stored: Mapping[str, Stored],
         working: Mapping[str, Attributes],
-        make_trial: Callable[[], Forwards],
+        made: Callable[[str], Encoded | None],
         xp: ModuleType,
-    ) -> None:
-        """Find the attribute parts that the outputs need. `working` has this rank's watches by path. Collective."""
-        keys, trial = [key for key in _changing(stored) if self._levels.get(key) != WHOLE], cache(make_trial)
-        places = ((key, *key.rpartition("/")[::2]) for key in keys)
-        own = {key: (working[path], name) for key, path, name in places if path in working}
-        own = {key: (watch, name) for key, (watch, name) in own.items() if name in watch.space}
+    ):
+        self._stored = stored
+        self._working = working
+        self._made = made
+        self._xp = xp
+        self._trees = {key: _leaves(stored[key].value.tree, (key,)) for key in sorted(stored)}  # as on all ranks
+        self._neighbours = defaultdict[Any, set[Leaf]](set)
+        self._patterns = {leaf: _patterns(leaf, tree) for one in self._trees.values() for leaf, tree in one.items()}
+        for leaf, patterns in self._patterns.items():
+            for pattern in patterns:
+                self._neighbours[pattern].add(leaf)
 
-        def anywhere(among: list[Any], holding: Collection[Any]) -> list[Any]:
-            flags = world.allreduce(np.array([one in holding for one in among], np.int32), "max") if among else ()
-            return [one for one, flag in zip(among, flags, strict=True) if flag]
+    def verdicts(self, earlier: Mapping[str, Verdict], start: Callable[[Change], Outputs | None]) -> dict[str, Verdict]:
+        """Judge the attributes. What was needed `earlier` stays so, if its attribute has the same leaves. Collective.
 
-        def shapes() -> set[tuple[str, str, str]]:
-            trees = {key: watch.whole(name).tree for key, (watch, name) in own.items() if name in watch.space}
-            return {(key, one["name"], str(one["shape"])) for key, tree in trees.items() for one in arrays_in(tree)}
+        `start` takes the outputs after a change, to compare others with. It returns None if no trial can run.
+        """
+        known = {key: one for key, one in earlier.items() if key in self._trees and one.leaves == set(self._trees[key])}
+        needed = {leaf for one in known.values() for leaf in one.needed}
+        if len(needed) == len(self._patterns) or (outputs := start(partial(self._load, (), 0, ()))) is None:
+            return known
+        for number in SPOILT:
+            self._search(outputs, needed, partial(self._spoiling, number))
+        unneeded = self._patterns.keys() - needed
+        present = set(needed)
+        self._search(outputs, present, lambda some: partial(self._load, unneeded, 0, some))
+        return {key: Verdict(set(own), own.keys() & needed, own.keys() & present) for key, own in self._trees.items()}
 
-        arrays = ((key, one["name"]) for key in keys for one in arrays_in(stored[key].value.tree) if one["shape"])
-        if new := [one for one in arrays if one not in self._is_steady]:
-            before, varying = shapes(), set[tuple[str, str]]()
-            trial().after_forwards(lambda: varying.update(one[:2] for one in before - shapes()))
-            self._is_steady |= dict.fromkeys(new, True) | dict.fromkeys(anywhere(new, varying), False)
-        trees = {key: stored[key].value.tree for key in keys}
-        keys = anywhere(keys, [key for key, tree in trees.items() if self._part(key, tree, DECLARED) != tree])
-        if not keys or (is_same := trial().comparison()) is None:
-            self._levels |= dict.fromkeys(keys, IN_DOUBT)
-            return
+    def _spoiling(self, number: int, leaves: set[Leaf]) -> Change:
+        return partial(self._load, leaves, number, ())
 
-        def suffice(levels: Mapping[str, int]) -> bool:
-            return all(is_same(partial(self._change, own, levels, number, xp)) for number in (None, *SPOILT))
-
-        levels = {key: STEADY if self._levels.get(key) == STEADY else DECLARED for key in keys}
-        if not suffice(levels):
-            levels = {}
-            for key in keys:
-                levels[key] = next((one for one in (DECLARED, STEADY) if suffice(levels | {key: one})), WHOLE)
-        self._levels |= levels
-
-    def _change(
-        self, own: Mapping[str, tuple[Attributes, str]], levels: Mapping[str, int], number: float | None, xp: ModuleType
-    ) -> None:
-        """Set attributes as a new model would load them from a file, or write `number` into the omitted parts."""
-        for key in (key for key, level in levels.items() if key in own and level != WHOLE):
-            watch, name = own[key]
-            now, value, decoder = watch.whole(name), watch.space[name], Decoder(watch.package, xp, in_place=False)
-            part = self._part(key, now.tree, levels[key])
-            if number is None:
-                first = MISSING if (made := self._made(key)) is None else decoder.restored(made, value)
-                value = decoder.restored(now._replace(tree=part), first)
+    def _search(self, outputs: Outputs, kept: set[Leaf], without: Callable[[set[Leaf]], Change]) -> None:
+        """Add to `kept` the leaves `without` which the outputs differ, by halving, and the rest of their tables."""
+        omitted = set[Leaf]()
+        waiting = [list(self._patterns)]
+        while waiting:
+            some = [leaf for leaf in waiting.pop() if leaf not in kept]
+            if not some or not outputs.differ(without(omitted.union(some) - kept)):
+                omitted.update(some)
+            elif len(some) > 1:
+                waiting += [some[len(some) // 2 :], some[: len(some) // 2]]
             else:
-                kept = {one["name"] for one in arrays_in(part)}
-                arrays = {at: one if at in kept else _filled(one, number) for at, one in now.arrays.items()}
-                value = decoder.restored(Encoded(_spoilt(now.tree, part, number), arrays, now.generators), value)
-            watch.space[name] = value
-            if value is MISSING:
+                kept.update(some)
+                groups = [self._neighbours[pattern] for pattern in self._patterns[some[0]]]
+                kept.update(*(group for group in groups if len(group & kept) >= TABLE))
+        for group in self._neighbours.values():
+            if 1 < len(chosen := group & kept) < len(group):
+                total = outputs.count_changed(without(chosen))
+                if all(outputs.count_changed(without({leaf})) < total for leaf in sorted(chosen, key=repr)):
+                    kept |= group
+
+    def _load(self, spoilt: Collection[Leaf], number: int, absent: Collection[Leaf], writable: Collection[int]) -> None:
+        """Set the attributes as a new model loads them if some leaves hold `number`, and some are `absent`."""
+        writes = list[np.ndarray]()
+        for key, one in self._stored.items():
+            path, _, name = key.rpartition("/")
+            if (watch := self._working.get(path)) is None:
+                continue
+            decoder = Decoder(watch.package, self._xp, in_place=False)
+            value = watch.space.get(name, MISSING)
+            if value is not MISSING and not one.is_constant:
+                writes += self._lasting(key, watch.whole(name), spoilt, writable)
+            if absent and not one.is_constant:
+                value = MISSING if (made := self._made(key)) is None else decoder.restored(made, value)
+            tree = _edited(one.value.tree, (key,), spoilt, number, absent)
+            watch.space[name] = decoder.restored(one.value._replace(tree=tree), value)
+            if watch.space[name] is MISSING:
                 del watch.space[name]
+        for array in writes:  # only now, since a needed leaf may be a view of it
+            array[...] = _nearest(number, array.dtype)
 
-
-def _changing(stored: Mapping[str, Stored]) -> list[str]:
-    return sorted(key for key, one in stored.items() if not (one.is_constant or one.own_values))
-
-
-def declared(tree: Any, made: Any) -> Any:
-    """Return `tree` with `OWN` for each part that the original tree, `made`, lacks. Numbers may have changed."""
-    if _shape(tree) is not None:
-        return tree if _shape(tree) == _shape(made) else OWN
-    if tree is None or (isinstance(tree, str) and len(tree) <= LONGEST_WORD):
-        return tree
-    was_large = isinstance(made, dict) and "checksum" in made  # a watch has left out its plain values
-    if tree in (OWN, made) or (was_large and len(_parts(tree)) >= LARGE and not any(arrays_in(tree))):
-        return tree
-    if not (isinstance(tree, dict) and isinstance(made, dict) and tree["kind"] == made["kind"]):
-        return OWN
-    if tree["kind"] in ("text", "set", "frozenset"):
-        return OWN
-    first = _parts(made)
-    parts = {at: declared(one, first[at]) for at, one in _parts(tree).items() if at in first}
-    if tree["kind"] in ("list", "deque", "tuple"):
-        is_queue = tree["kind"] != "tuple" and OWN in parts.values()  # whose items all come the same way
-        if is_queue or len(tree["items"]) != len(made["items"]):
-            return OWN
-    return _with_parts(tree, parts)
+    def _lasting(self, key: str, own: Encoded, spoilt: Collection[Leaf], writable: Collection[int]) -> Iterator[Any]:
+        """Yield the spoilt arrays that training changes in place: the model may read them by another reference."""
+        for leaf, tree in self._trees[key].items():
+            if leaf in spoilt and isinstance(tree, dict) and tree.get("in_place"):
+                array = own.arrays.get(tree["name"])
+                is_own = array is not None and id(array) in writable and array.flags.owndata and array.flags.writeable
+                if is_own and tree["name"] not in self._stored[key].constants:
+                    yield array
 
 
 def _parts(tree: Any) -> dict[tuple[str, Any], Any]:
-    """Return the subtrees of a tree's attributes and items, keyed by their positions."""
+    """Return the subtrees of a tree's attributes and items by their positions; none if the tree is a leaf."""
     if not isinstance(tree, dict):
         return {}
     items = tree.get("items", ())
     named = ((json.dumps(key), one) for key, one in items) if tree["kind"] == "dict" else enumerate(items)
     found = {("attributes", name): one for name, one in tree.get("attributes", {}).items()}
-    return found | {("items", at): one for at, one in named}
+    is_flat = not found and not any(isinstance(one, dict | list) for one in items)
+    return {} if is_flat else found | {("items", at): one for at, one in named}
 
 
-def _with_parts(tree: Any, parts: Mapping[tuple[str, Any], Any]) -> Any:
-    """Return a copy of `tree` whose subtrees are replaced by `parts`, in the format of `_parts`."""
-    items = [[json.loads(at), one] if type(at) is str else one for (kind, at), one in parts.items() if kind == "items"]
-    found = {"items": items, "attributes": {at: one for (kind, at), one in parts.items() if kind == "attributes"}}
-    return {key: found.get(key, one) for key, one in tree.items()}
+def _leaves(tree: Any, address: Leaf) -> dict[Leaf, Any]:
+    """Return the trees of the leaves of the `tree` at an `address`, by their addresses."""
+    below = (_leaves(one, (*address, at)) for at, one in _parts(tree).items())
+    return {leaf: one for found in below for leaf, one in found.items()} or {address: tree}
 
 
-def _mapped(tree: Any, change: Callable[[Any], Any]) -> Any:
-    """Return a copy of `tree` with `change` applied to each leaf."""
-    parts = _parts(tree)
-    return _with_parts(tree, {at: _mapped(one, change) for at, one in parts.items()}) if parts else change(tree)
+def _patterns(leaf: Leaf, tree: Any) -> list[Any]:
+    """Return patterns that a leaf shares with leaves of its type whose address differs in one layer or position."""
+    path, _, name = leaf[0].rpartition("/")
+    steps = (*path.split("."), *leaf[1:])
+    kind = (tree["kind"], tree.get("dtype"), len(tree.get("shape", ()))) if isinstance(tree, dict) else type(tree)
+    return [(name, kind, steps[:at], steps[at + 1 :]) for at in range(len(steps))]
 
 
-def _leaves(tree: Any) -> Iterator[Any]:
-    yield from (leaf for one in parts.values() for leaf in _leaves(one)) if (parts := _parts(tree)) else [tree]
+def _edited(tree: Any, address: Leaf, spoilt: Collection[Leaf], number: int, absent: Collection[Leaf]) -> Any:
+    """Return the `tree` at an `address` with `number` in the `spoilt` leaves, and without the `absent` ones."""
+    parts = {at: _edited(one, (*address, at), spoilt, number, absent) for at, one in _parts(tree).items()}
+    if not parts:
+        return OWN if address in absent else _filled(tree, number) if address in spoilt else tree
+    if all(one == OWN for one in parts.values()):
+        return OWN
+    items = {at: one for (kind, at), one in parts.items() if kind == "items"}
+    found: dict[str, Any] = {"attributes": {at: one for (kind, at), one in parts.items() if kind == "attributes"}}
+    if tree["kind"] == "dict":  # whose keys may be data, too
+        found["items"] = [[json.loads(at), one] for at, one in items.items() if one != OWN]
+        found["is_partial"] = OWN in items.values()
+    elif items:
+        found["items"] = list(items.values())
+    return tree | found
 
 
-def _spoilt(tree: Any, kept: Any, number: float) -> Any:
-    """Return a copy of `tree` in which `number` replaces each Python number outside the `kept` part."""
-    if parts := _parts(tree):
-        of_kept = _parts(kept)
-        return _with_parts(tree, {at: _spoilt(one, of_kept.get(at, OWN), number) for at, one in parts.items()})
-    return _filled(np.array(tree), number).item() if kept == OWN and isinstance(tree, int | float) else tree
+def _filled(tree: Any, number: int) -> Any:
+    """Return the tree of a leaf with `number` in the place of each number, and None in that of any other data."""
+    if not isinstance(tree, dict):
+        return _nearest(number, np.dtype(type(tree))) if isinstance(tree, int | float) else None
+    if tree["kind"] == "array":
+        return tree | {"fill": _nearest(number, dtype_named(tree["dtype"]))}
+    if "items" in tree:
+        return tree | {"items": [_filled(one, number) for one in tree["items"]]}
+    return None if tree["kind"] in ("text", "enum") else tree
 
 
-def _filled(array: np.ndarray, number: float) -> np.ndarray:
-    """Return an array like `array`, filled with `number` or with the nearest value of its dtype."""
-    if array.dtype.kind in "iu":
-        return np.full_like(array, np.clip(number, np.iinfo(array.dtype).min, np.iinfo(array.dtype).max))
-    return np.full_like(array, number > 0 if array.dtype == bool else number)
-
-
-def _is_few(tree: Any) -> bool:
-    """Return whether a tree has too few numbers to be a sample: one, or a pair such as a range."""
-    return sum(prod(_shape(one) or ()) + (len(one) if isinstance(one, str) else 0) for one in _leaves(tree)) <= 2
-
-
-def _name(tree: Any) -> str:
-    return tree.get("name", "") if isinstance(tree, dict) else ""
-
-
-def _shape(tree: Any) -> list[int] | None:
-    """Return the shape of an array or a number; None for anything else."""
-    if isinstance(tree, dict):
-        return tree["shape"] if tree["kind"] == "array" else None
-    return [] if isinstance(tree, int | float) else None
+def _nearest(number: int, dtype: np.dtype[Any]) -> float:
+    """Return the value of a `dtype` that is nearest to `number`, as a Python number."""
+    if dtype.kind in "iu":
+        return min(max(number, int(np.iinfo(dtype).min)), int(np.iinfo(dtype).max))
+    return number > 0 if dtype.kind == "b" else float(number)

@@ -24,9 +24,10 @@ import numpy as np
 from mpitrain.base.array import towards
 from mpitrain.base.process.ownership import package_of
 from mpitrain.engines.agreement import agreed, differs, text_of
+from mpitrain.engines.solo import SoloWorld
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.program_state import ProgramState
-from mpitrain.nn.state_encoding import MISSING, Attributes, Decoder, Encoded, digest_of, public_tree
+from mpitrain.nn.state_encoding import MISSING, Attributes, Decoder, Encoded, digest_of, names_in, public_tree
 from mpitrain.nn.state_in_weights import (
     CHANGING,
     Stored,
@@ -42,8 +43,11 @@ from mpitrain.parallel.partition import ModelPartition
 from mpitrain.training.store.checkpoint import LAYERS
 from mpitrain.training.store.rank_states import entries_of, read_by_rank, stored_by_rank
 from mpitrain.training.store.saved_state import SavedState
-from mpitrain.training.weights.exported_state import Forwards, NeededAttributes
+from mpitrain.training.weights.exported_state import Change, Judge, Outputs, Verdict, is_single, mark_for_files
 from mpitrain.world import World
+
+StartTrial = Callable[[World, Change], Outputs | None]
+"""Takes the model's outputs after a change, together with the ranks of a world; None if no trial can run."""
 
 
 class Swap(NamedTuple):
@@ -82,7 +86,7 @@ class LayerAttributes:
             for path, layer in self._layers.items()
         }
         self._first_arrays: dict[str, dict[str, int]] | None = None  # their checksums, by the key of their attribute
-        self._needed = NeededAttributes(partial(_as_made, self._layers, self._watches))
+        self._verdicts: dict[str, Verdict] = {}  # of the last trial that all ranks took part in
         held = (one for watch in self._watches.values() for one in watch.foreign)
         self._communicates = any(isinstance(one, World | Mesh) for one in held) or any(
             type(layer).communicates is not Layer.communicates for layer in self._layers.values()
@@ -300,7 +304,7 @@ class LayerAttributes:
             self._swaps = swaps
 
     def weights(
-        self, taken: Collection[str], trial: Callable[[], Forwards] | None = None, all_come: bool = False
+        self, taken: Collection[str], trial: StartTrial | None = None, all_come: bool = False
     ) -> dict[str, np.ndarray]:
         """Return the attributes as named weight arrays, avoiding the names in `taken`.
 
@@ -309,13 +313,12 @@ class LayerAttributes:
         if not self._layers:
             return {}
         asks = all_come or self._may_differ
-        can_try = asks or self._mesh.world.size == 1
         with self._own_for_now():
-            found = self._as_weights(self._common(self._now(), asks)[0], taken, trial if can_try else None)
+            found = self._as_weights(self._common(self._now(), asks)[0], taken, trial, asks)
         return found if trial is None else for_a_file(found)
 
     def _as_weights(
-        self, own: Mapping[str, Stored], taken: Collection[str], trial: Callable[[], Forwards] | None
+        self, own: Mapping[str, Stored], taken: Collection[str], trial: StartTrial | None, asks: bool = True
     ) -> dict[str, np.ndarray]:
         stages, every = self._mesh["pipeline"], dict(own)
         for stage in range(stages.size) if stages.size > 1 else ():
@@ -323,12 +326,31 @@ class LayerAttributes:
             values, notes = entries_of(stages, values, {key: one[1:] for key, one in own.items()}, stage)
             every |= {key: Stored(value, *notes[key]) for key, value in values.items()}
         if trial is not None:
-            self._needed.try_out(self._mesh.world, every, self.working(), trial, self._xp)
-        every, found = self._needed.sorted_out(every), dict[str, np.ndarray]()
+            every |= self._marked_for_files(every, trial, asks or self._mesh.world.size == 1)
+        found = dict[str, np.ndarray]()
         for path in self._layers:
             of_layer = {key.rpartition("/")[2]: one for key, one in every.items() if key.rpartition("/")[0] == path}
             found |= as_weights(path, of_layer, {*taken, *found})
         return found
+
+    def _marked_for_files(self, stored: Mapping[str, Stored], trial: StartTrial, all_come: bool) -> dict[str, Stored]:
+        """Return the attributes that may hold samples, each with the part that a weights file gets.
+
+        Unless `all_come`, this rank tries the model alone, if it can compute the outputs without the others.
+        """
+        world = self._mesh.world if all_come else SoloWorld()
+        made = partial(_as_made, self._layers, self._watches)
+        named = {f"{path}/{name}" for path, layer in self._layers.items() for name in names_in(layer, "as_stored")}
+        keys = sorted(key for key, one in stored.items() if not one.own_values)
+        are_exempt = [key in named or (is_single(stored[key].value.tree) and made(key) is not None) for key in keys]
+        are_exempt = world.allreduce(np.array(are_exempt, np.int32), "min").tolist() if keys else []
+        judged = {key: stored[key] for key, is_exempt in zip(keys, are_exempt, strict=True) if not is_exempt}
+        verdicts = self._verdicts
+        if all_come or (self._mesh.sides["data"] == self._mesh.world.size and not self._communicates):
+            verdicts = Judge(judged, self.working(), made, self._xp).verdicts(verdicts, partial(trial, world))
+        if all_come:
+            self._verdicts = verdicts
+        return {key: mark_for_files(key, one, verdicts.get(key)) for key, one in judged.items()}
 
     # In a checkpoint
 
@@ -336,7 +358,7 @@ class LayerAttributes:
         watches = self._watches.items()
         return {f"{path}/{name}": digest_of(one) for path, watch in watches for name, one in watch.first.items()}
 
-    def state(self, taken: Collection[str], trial: Callable[[], Forwards]) -> dict[str, Any]:
+    def state(self, taken: Collection[str], trial: StartTrial) -> dict[str, Any]:
         """Return this rank's checkpoint entries for the attributes, avoiding the names in `taken`. Collective."""
         if not self._layers:
             return {}
