@@ -86,40 +86,127 @@ static bool check_array(const Kernel *kernel, const Parameter *parameter, const 
     return true;
 }
 
-static PyObject *call_kernel(PyObject *capsule, PyObject *const *given, Py_ssize_t count) {
-    const Kernel *kernel = PyCapsule_GetPointer(capsule, NULL);
-    Py_ssize_t expected = 0;
-    while (kernel->parameters[expected].name) expected++;
-    if (count != expected)
-        return PyErr_Format(PyExc_TypeError, "%s: found %zd arguments, expected %zd", kernel->name, count, expected);
-
+/* A call of a kernel, which holds the buffers of its arguments until `end_call`. */
+typedef struct {
+    const Kernel *kernel;
     Argument arguments[MOST_PARAMETERS];
     Py_buffer buffers[MOST_PARAMETERS];
+    int count, held;
+    Size start; /* in `run_together`: where its vectors begin in the whole ones */
+} KernelCall;
+
+/* Check the arguments of a call. Return false, with an exception set, if any is wrong. */
+static bool begin_call(KernelCall *call, PyObject *capsule, PyObject *const *given, Py_ssize_t count) {
+    const Kernel *kernel = call->kernel = PyCapsule_GetPointer(capsule, NULL);
+    call->count = call->held = 0;
+    if (!kernel) return false;
+    while (kernel->parameters[call->count].name) call->count++;
+    if (count != call->count)
+        return PyErr_Format(PyExc_TypeError, "%s: found %zd arguments, expected %d", kernel->name, count, call->count);
+
     Size sizes['z' - 'a' + 1];
-    memset(arguments, 0, count * sizeof *arguments);
+    memset(call->arguments, 0, count * sizeof *call->arguments);
     memset(sizes, -1, sizeof sizes);
-    int held = 0;
     for (int i = 0; i < count && !PyErr_Occurred(); i++) {
         const Parameter *parameter = &kernel->parameters[i];
         int flags = parameter->takes & WRITTEN ? PyBUF_RECORDS : PyBUF_RECORDS_RO;
         if (parameter->takes & NUMBER) {
-            arguments[i].number = PyFloat_AsDouble(given[i]);
+            call->arguments[i].number = PyFloat_AsDouble(given[i]);
         } else if (parameter->takes & INTEGER) {
-            arguments[i].integer = PyLong_AsLongLong(given[i]);
+            call->arguments[i].integer = PyLong_AsLongLong(given[i]);
         } else if (given[i] == Py_None && parameter->takes & OPTIONAL) {
             continue;
-        } else if (PyObject_GetBuffer(given[i], &buffers[held], flags) == 0) {
-            check_array(kernel, parameter, &buffers[held++], sizes, &arguments[i]);
+        } else if (PyObject_GetBuffer(given[i], &call->buffers[call->held], flags) == 0) {
+            check_array(kernel, parameter, &call->buffers[call->held++], sizes, &call->arguments[i]);
         }
     }
-    if (!PyErr_Occurred()) {
+    return !PyErr_Occurred();
+}
+
+static void end_call(KernelCall *call) {
+    while (call->held) PyBuffer_Release(&call->buffers[--call->held]);
+}
+
+static PyObject *call_kernel(PyObject *capsule, PyObject *const *given, Py_ssize_t count) {
+    KernelCall call;
+    if (begin_call(&call, capsule, given, count)) {
+        const Kernel *kernel = call.kernel;
         PyThreadState *state = PyEval_SaveThread();
-        const char *fault = kernel->caller ? kernel->caller(kernel, arguments) : kernel->run(arguments);
+        const char *fault = kernel->caller ? kernel->caller(kernel, call.arguments) : kernel->run(call.arguments);
         PyEval_RestoreThread(state);
         if (fault)
             PyErr_Format(fault == OUT_OF_MEMORY ? PyExc_MemoryError : PyExc_ValueError, "%s: %s", kernel->name, fault);
     }
-    while (held) PyBuffer_Release(&buffers[--held]);
+    end_call(&call);
+    return PyErr_Occurred() ? NULL : Py_NewRef(Py_None);
+}
+
+/* Steps of optimisers.c that go through memory together. OnePass in mpitrain/ops/flat.py has the rules. */
+typedef struct {
+    KernelCall *calls;
+    Size count;
+    _Atomic(const char *) fault;
+} Together;
+
+enum { STEP_ARGUMENTS = 8, TOGETHER_PIECE = 2048 }; /* elements: those of ten vectors stay in the cache */
+
+static void together_work(const void *job, Size start, Size stop, void *scratch) {
+    Together *all = (Together *)job;
+    for (Size at = start; at < stop; at += TOGETHER_PIECE)
+        for (const KernelCall *call = all->calls; call < all->calls + all->count; call++) {
+            Size first = larger(at - call->start, 0);
+            Size count = smaller(smaller(at + TOGETHER_PIECE, stop) - call->start, call->arguments[0].size) - first;
+            if (count <= 0) continue;
+            Argument piece[STEP_ARGUMENTS];
+            memcpy(piece, call->arguments, sizeof piece);
+            for (int i = 0; i < STEP_ARGUMENTS; i++)
+                if (piece[i].data && call->kernel->parameters[i].axes[0] == 'n') {
+                    piece[i].data = number_at(&piece[i], first);
+                    piece[i].size = piece[i].shape[0] = count;
+                }
+            const char *fault = call->kernel->run(piece);
+            if (fault) all->fault = fault;
+        }
+}
+
+/* Find where the values or the gradients of a step lie in one of the `vectors`. Return their length, or -1. */
+static Size place_call(KernelCall *call, PyObject *vectors) {
+    for (Py_ssize_t number = 0; number < PyList_Size(vectors); number++) {
+        Py_buffer whole;
+        if (PyObject_GetBuffer(PyList_GetItem(vectors, number), &whole, PyBUF_C_CONTIGUOUS)) return -1;
+        uintptr_t begin = (uintptr_t)whole.buf, bytes = whole.len, each = whole.itemsize;
+        PyBuffer_Release(&whole);
+        for (int i = 0; i < 2; i++)
+            if ((uintptr_t)call->arguments[i].data - begin < bytes || !call->arguments[i].size) {
+                call->start = ((uintptr_t)call->arguments[i].data - begin) / each * !!call->arguments[i].size;
+                return call->start + call->arguments[i].size;
+            }
+    }
+    PyErr_Format(PyExc_ValueError, "%s: expected a range of the vectors of this pass", call->kernel->name);
+    return -1;
+}
+
+static PyObject *run_together(PyObject *module, PyObject *arguments) {
+    PyObject *vectors, *noted;
+    if (!PyArg_ParseTuple(arguments, "O!O!", &PyList_Type, &vectors, &PyList_Type, &noted)) return NULL;
+    Together all = {malloc(PyList_Size(noted) * sizeof(KernelCall) + 1), 0};
+    if (!all.calls) return PyErr_NoMemory();
+    Size length = 0;
+    while (all.count < PyList_Size(noted) && !PyErr_Occurred()) {
+        PyObject *given[1 + STEP_ARGUMENTS], *one = PyList_GetItem(noted, all.count);
+        for (int i = 0; i <= STEP_ARGUMENTS && !PyErr_Occurred(); i++) given[i] = PyTuple_GetItem(one, i);
+        if (PyErr_Occurred()) break;
+        KernelCall *call = &all.calls[all.count++];
+        if (begin_call(call, given[0], given + 1, STEP_ARGUMENTS)) length = larger(length, place_call(call, vectors));
+    }
+    if (!PyErr_Occurred()) {
+        PyThreadState *state = PyEval_SaveThread();
+        run_tasks(together_work, &all, length, 2 * GRAIN, 0);
+        PyEval_RestoreThread(state);
+        if (all.fault) PyErr_SetString(PyExc_ValueError, all.fault);
+    }
+    while (all.count) end_call(&all.calls[--all.count]);
+    free(all.calls);
     return PyErr_Occurred() ? NULL : Py_NewRef(Py_None);
 }
 
@@ -215,6 +302,7 @@ PyMODINIT_FUNC PyInit__native(void) {
         {"tiles", tiles, METH_NOARGS, "Return the tiles for bfloat16 here, best first, and whether each gains time."},
         {"open_tiles", open_tiles, METH_VARARGS, "Return the address of the tiles of a name; 0 if Linux refuses."},
         {"written", written, METH_O, "Return a bit for each argument that a kernel writes, given its __self__."},
+        {"run_together", run_together, METH_VARARGS, "Run some steps of optimisers piece by piece, in one pass."},
         {"threads", threads, METH_NOARGS, "Return how many threads a kernel may use."},
         {"set_threads", set_threads, METH_VARARGS, "Let kernels use so many threads from now on."},
         {"bind", bind_function, METH_VARARGS, "Return a function of calls.c by its name, bound to a tuple of state."},

@@ -9,6 +9,7 @@ lines while it is in the cache.
 
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextvars import ContextVar
 from functools import partial
 from types import ModuleType
 from typing import Any, NamedTuple
@@ -17,7 +18,7 @@ import numpy as np
 
 from mpitrain.base.array import Array, namespace
 from mpitrain.base.memory import empty
-from mpitrain.base.native import compiled
+from mpitrain.base.native import compiled, extension
 from mpitrain.ops.cast import for_kernel, widened
 from mpitrain.ops.launch import NULL, PACK, THREADS, blocks, launch, type_name
 from mpitrain.ops.norm import sum_of_squares
@@ -327,7 +328,38 @@ class CompiledStep(NamedTuple):
             values, gradients, copy, first, second = [None if one is None else one[part] for one in self[2:]]
         if np.ndarray in map(type, numbers):
             numbers = [number.item() if isinstance(number, np.ndarray) else number for number in numbers]
-        getattr(kernels, kernel)(values, gradients, copy, scale, first, second, np.array(numbers, np.float32), sums)
+        arguments = values, gradients, copy, scale, first, second, np.array(numbers, np.float32), sums
+        if (noted := _NOTED.get()) is None:
+            getattr(kernels, kernel)(*arguments)
+        else:
+            noted.append((getattr(kernels, kernel).__self__, *arguments))
+
+
+_NOTED: ContextVar[list[tuple[Any, ...]] | None] = ContextVar("steps of one pass", default=None)
+
+
+class OnePass:
+    """A context whose steps go through memory together: all of them on one piece of the vectors, then on the next.
+
+    They run when the block ends, and give the bits that they would give one after the other. So the block must not read
+    or write its vectors in any other way than by `add_scaled` and by steps of one kernel. The values or the gradients
+    of each step must be a range of one of the `vectors`, which have one length. Unless it `is_allowed` and compiled
+    kernels serve these vectors, each step runs at once.
+    """
+
+    def __init__(self, is_allowed: bool, *vectors: Array | None):
+        self._vectors = vectors
+        self._calls: list[tuple[Any, ...]] | None = None
+        if is_allowed and compiled(vectors[0], halves=vectors[1:]):
+            self._calls = []
+
+    def __enter__(self) -> None:
+        self._token = _NOTED.set(self._calls)
+
+    def __exit__(self, *_: object) -> None:
+        _NOTED.reset(self._token)
+        if self._calls and (module := extension()) is not None:
+            module.run_together([for_kernel(one) for one in self._vectors if one is not None], self._calls)
 
 
 def compiled_step(

@@ -25,7 +25,7 @@ from mpitrain.parallel.strategies.hybrid import Hybrid, halves_of
 from mpitrain.parallel.strategies.maker import Maker
 from mpitrain.parallel.strategies.sharded import ShardedOptimiser
 from mpitrain.parallel.strategies.shared_weights import SharedInGroup, SharedWeights
-from mpitrain.parallel.strategies.strategy import Strategy, wide
+from mpitrain.parallel.strategies.strategy import Strategy, Traits, wide
 from mpitrain.parallel.wide_sums import sum_type
 
 
@@ -74,7 +74,7 @@ def footprint(layout: Layout, ranks: int, strategy: Maker, state: int, dtype: An
 
 def strategy_numbers(strategy: Maker) -> int:
     """Return how many numbers a strategy keeps at least for each parameter, besides those of the optimiser."""
-    return getattr(strategy.kind, "_more_vectors", 0) + (strategy.arguments.get("compress") is not None)
+    return getattr(strategy.kind, "traits", Traits()).more_vectors + (strategy.arguments.get("compress") is not None)
 
 
 def snapshots_on_a_node(several_nodes: bool) -> int:

@@ -6,7 +6,7 @@ A rank updates all parameters, or only its own part; then norms are summed over 
 import inspect
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from itertools import groupby, pairwise
 from typing import Any, NamedTuple, cast
@@ -21,7 +21,7 @@ from mpitrain.engines.cores import check_same_products
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.nn.layout import Slot
-from mpitrain.ops.flat import Postponed, add_scaled
+from mpitrain.ops.flat import Postponed
 from mpitrain.ops.norm import clip_factor, square_bins, sum_of_bins, sum_of_squares
 from mpitrain.optim import SGD, Adagrad, Adam, AdamW, Average, Clipped, Lion, LossScale, Optimiser, clip_norm
 from mpitrain.optim.groups import GroupedOptimiser, Segment
@@ -58,6 +58,9 @@ class Update:
     `reproducible`: norms do not depend on how the ranks share the parameters.
     """
 
+    is_taken = False
+    """Whether the optimiser has already stepped when the strategy calls `apply`, as in a PyTorch loop."""
+
     def __init__(
         self,
         world: World,
@@ -91,14 +94,14 @@ class Update:
         make = partial(self._optimiser_for, optimiser, decays)
         if not settings:
             self.optimiser = self.plain = make(slots, slice(0, len(values)))
-            self._parts = [Segment(slice(0, len(values)), 1.0, self.plain)]
+            self.segments = [Segment(slice(0, len(values)), 1.0, self.plain)]
         else:
             self.plain = make((), slice(0, 0))  # it shows the settings outside of groups
-            self._parts = [
+            self.segments = [
                 Segment(span, own.lr_scale, make(some, span, own.weight_decay))
                 for own, some, span in self._segments(settings)
             ]
-            self.optimiser = GroupedOptimiser(values, self._parts) if self._parts else self.plain
+            self.optimiser = GroupedOptimiser(values, self.segments) if self.segments else self.plain
         for one in optimisers_in(self.plain):  # what they have been given, although nobody has asked for it
             has_matrices = one._needs.owned_matrices and not self._needs.owned_matrices
             self._needs = self._needs._replace(
@@ -121,9 +124,11 @@ class Update:
             )
         self._custom: CustomSteps | None = None
         self.attributes: CustomAttributes | None = None
-        if self._parts and not is_ours(type(self.plain)):
-            self._custom = CustomSteps([part.optimiser for part in self._parts], values)
-            self.attributes = CustomAttributes([holder_of_optimiser(one, span) for span, _, one in self._parts], values)
+        if self.segments and not is_ours(type(self.plain)):
+            self._custom = CustomSteps([part.optimiser for part in self.segments], values)
+            self.attributes = CustomAttributes(
+                [holder_of_optimiser(one, span) for span, _, one in self.segments], values
+            )
         self.seeded_steps = self._tried(optimiser, decays)
         self.idle: IdleParameters | None = None
         self.average = Average(values, average) if average else None
@@ -210,7 +215,7 @@ class Update:
     def watch_idle(self, names: Sequence[str], is_noisy: bool) -> IdleParameters:
         """Let steps skip the parameters that the result is told of. The arguments are those of `IdleParameters`."""
         spans = {slot.name: self._own(slot.span) for slot in self._partition.layout.slots}
-        self.idle = IdleParameters(names, spans, self._parts, is_noisy)
+        self.idle = IdleParameters(names, spans, self.segments, is_noisy)
         return self.idle
 
     def _whole(self, slots: Sequence[Slot], own: Array, number: int) -> Array:
@@ -323,28 +328,6 @@ class Update:
         """Whether the optimiser is our Adam or AdamW, with a first moment."""
         return type(self.plain) in (Adam, AdamW) and cast(Adam, self.plain).betas[0] > 0
 
-    def apply_longer(self, gradients: Array, factor: float, lr: float) -> bool:
-        """Do as `apply` at `factor` times the rate. A decoupled weight decay stays as strong as it was."""
-        optimisers = [vars(one) for _, _, one in self._parts if one.decoupled and "weight_decay" in vars(one)]
-        with ExitStack() as undo:
-            for one in optimisers:
-                undo.callback(one.update, weight_decay=one["weight_decay"])
-                one["weight_decay"] /= factor
-            return self.apply(gradients, lr * factor)
-
-    def apply_smoothed(self, gradients: Array, smoothed: Array, share: float, lr: float) -> bool:
-        """Do as `apply`, but give Adam's second moment a running mean, `smoothed`, in which these have a `share`."""
-        if (clipped := self.measure(gradients)) is None:
-            return False
-        scale = float(np.ravel(to_host(clipped.scale))[0])
-        add_scaled(smoothed, share * scale, gradients, 1 - share)
-        for span, _, adam in cast(list[tuple[slice, float, Adam]], self._parts):
-            ahead = 1 / adam.betas[0] - 1  # what the step down `smoothed` would miss in the first moment
-            add_scaled(adam.mean, ahead * scale, gradients[span])
-            add_scaled(adam.mean, -ahead, smoothed[span])
-        self.move(smoothed, lr, 1.0)
-        return True
-
     def norm_of(self, vector: Array) -> float:
         """Return the norm of a vector like the values, over the whole model. Collective for the ranks of a replica."""
         return math.sqrt(to_host(self._everyones(vector, sum_of_squares(vector))).item())
@@ -354,9 +337,15 @@ class Update:
         """Whether `move` takes a `Postponed` as its scale: on a device, each segment then has one kernel."""
         return type(self.plain) in (SGD, Adam, AdamW, Lion, Adagrad) and self.copies is None
 
+    @property
+    def is_one_kernel(self) -> bool:
+        """Whether this step's `move` only calls compiled kernels that treat each element alone; see `OnePass`."""
+        has_idle = self.idle is not None and (self.idle.now or self.idle.counts[:-1].any())
+        return type(self.plain) in (SGD, Adam, AdamW, Lion, Adagrad) and not has_idle
+
     def counters(self) -> list[np.ndarray]:
         """Return the arrays of the host that `move` changes, if the values are on a device."""
-        owners = [*(part.optimiser for part in self._parts), self.average]
+        owners = [*(part.optimiser for part in self.segments), self.average]
         arrays = [one for owner in filter(None, owners) for one in vars(owner).values() if type(one) is np.ndarray]
         return arrays if self.idle is None else [*arrays, self.idle.counts]
 

@@ -14,7 +14,7 @@ from mpitrain.collectives.algorithm import collective, whole
 from mpitrain.collectives.mixing import push
 from mpitrain.data import Features
 from mpitrain.models import CLASSES, NUMBERS
-from mpitrain.parallel.strategies.gossip import SGP
+from mpitrain.parallel.strategies.sgp import SGP
 from mpitrain.training.scoring import own_scores
 from mpitrain.training.scoring.own_scores import consensus_distance
 

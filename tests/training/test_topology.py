@@ -12,7 +12,7 @@ from mpitrain.analysis.consensus import checked_graph, each_round, mixed
 from mpitrain.data import Features
 from mpitrain.models import NUMBERS
 from mpitrain.parallel import strategy_named
-from mpitrain.parallel.strategies.corrected_gossip import FORGET, stable_gain
+from mpitrain.parallel.strategies.corrections import FORGET, stable_gain
 
 POINTS = np.random.default_rng(0).standard_normal((120, 3)).astype(np.float32)
 SLOPES = np.float32([1, -2, 0.5])

@@ -80,7 +80,11 @@ class ADPSGD(OwnModels):
                 f"such as chain, star, or ring on an even number of ranks",
                 agreed=True,
             )
-        self._graph, self.is_passive, self.neighbours = found.name, is_passive[self.world.rank], links[self.world.rank]
+        self.graph_name, self.is_passive, self.neighbours = (
+            found.name,
+            is_passive[self.world.rank],
+            links[self.world.rank],
+        )
 
     def learn(self, lr: float) -> bool:
         self._steps += 1

@@ -25,9 +25,9 @@ STRATEGIES = LazyTable[type[Strategy]](
     sync="parallel.strategies.data_parallel:DataParallel",
     local="parallel.strategies.local:LocalSGD",
     diloco="parallel.strategies.diloco:DiLoCo",
-    gossip="parallel.strategies.corrected_gossip:CorrectedGossip",
-    dpsgd="parallel.strategies.gossip:DPSGD",
-    sgp="parallel.strategies.gossip:SGP",
+    gossip="parallel.strategies.gossip:CorrectedGossip",
+    dpsgd="parallel.strategies.dpsgd:DPSGD",
+    sgp="parallel.strategies.sgp:SGP",
     tracking="parallel.strategies.tracking:GradientTracking",
     d2="parallel.strategies.d2:ExactDiffusion",
     quasi_global="parallel.strategies.quasi_global:QuasiGlobalMomentum",
@@ -42,8 +42,8 @@ COMPRESSED = LazyTable[type[Strategy]](
     sync="parallel.strategies.compressed:CompressedGradients",
     local="parallel.strategies.local:LocalSGD",
     diloco="parallel.strategies.diloco:DiLoCo",
-    gossip="parallel.strategies.gossip:ChocoSGD",
-    dpsgd="parallel.strategies.gossip:ChocoSGD",
+    gossip="parallel.strategies.choco:ChocoSGD",
+    dpsgd="parallel.strategies.choco:ChocoSGD",
 )
 """What they are with --compress; others cannot."""
 

@@ -14,40 +14,46 @@ from collections.abc import Callable
 from typing import Any
 
 from mpitrain.analysis.consensus import neighbours_of, rounds_of, rows_of
+from mpitrain.base.array import namespace
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import catalogued
+from mpitrain.errors import UsageError
 from mpitrain.nn.layout import Layout
 from mpitrain.ops.flat import tiles_of
-from mpitrain.parallel.strategies.corrections import CorrectingGossip
+from mpitrain.parallel.strategies.mixing import mixing_with_means
+from mpitrain.parallel.strategies.own_models import OwnModels
+from mpitrain.parallel.strategies.strategy import Traits
 from mpitrain.parallel.update import Update
 from mpitrain.world import World
 
 
-class ExactDiffusion(CorrectingGossip):
+class ExactDiffusion(OwnModels):
     """D2, or exact diffusion: gossip on a fixed, symmetric graph, without the bias that unequal data cause."""
 
-    name = "d2"
+    collectives = ("gossip",)
     kept = ("correction",)
     outlives = ("lose",)  # after a crash or a cut, the corrections would never again add up to 0
-    _most_lost = 0.1
-    _more_vectors = 2
+    traits = Traits(more_vectors=2, most_lost=0.1, corrects_steps=True)
 
     def __init__(
         self, world: World, layout: Layout, updating: Callable[..., Update], *, graph: str = "ring", **options: Any
     ):
-        super().__init__(world, layout, updating, graph, 0, **options)
-        if rounds_of(self.graph, world.size) > 1 or not is_symmetric(self.graph, world.size):
-            raise self.wrong_graph(
-                f"on {world.size} ranks it changes or is directed: expected one symmetric round, such as ring or torus"
+        super().__init__(world, layout, updating, **options)
+        self.mixing = self.mix_by(mixing_with_means("d2", world, self.masters, graph))
+        if rounds_of(self.mixing.graph, world.size) > 1 or not is_symmetric(self.mixing.graph, world.size):
+            raise UsageError(
+                f"d2(graph={self.graph_name}): on {world.size} ranks it changes or is directed: expected one symmetric "
+                f"round, such as ring or torus",
+                agreed=True,
             )
-        self.correction = self.zeros()
+        self.correction = namespace(self.masters).zeros_like(self.masters)
 
     def learn(self, lr: float) -> bool:
-        moved = self.descend(lr)
+        moved = self.update.apply(self.gradients, lr)
         with self.exchanging():
             self.masters += self.correction
             phi = self.masters.copy()
-            self.mix_models(0)
+            self.mixing.mix(0)
             for tile in tiles_of(phi):
                 pull = (self.masters[tile] - phi[tile]) / 2
                 self.masters[tile] -= pull

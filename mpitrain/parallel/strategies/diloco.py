@@ -37,6 +37,7 @@ from mpitrain.parallel.compressors import Compressor, compressor_for
 from mpitrain.parallel.error_feedback import ErrorFeedback
 from mpitrain.parallel.pieces import fragments_of, whole_of
 from mpitrain.parallel.strategies.from_start import FromStart
+from mpitrain.parallel.strategies.strategy import Traits
 from mpitrain.parallel.update import Update
 from mpitrain.world import Work, World
 
@@ -56,7 +57,7 @@ class DiLoCo(FromStart):
 
     collectives = ("allreduce",)
     kept = ("start", "velocity", "sent", "message")
-    _more_vectors = 4
+    traits = Traits(more_vectors=4)
     recipe: ClassVar[Mapping[str, Any]] = {"optimiser": "adamw", "lr": 1e-3, "weight_decay": 0.01}
 
     def __init__(
@@ -96,7 +97,7 @@ class DiLoCo(FromStart):
             ]
             self.plans = [plan for plans in self._plans_of for plan in plans]
         elif compress is None:
-            self._graph, self.collectives = self._gossip.name, ("gossip",)
+            self.graph_name, self.collectives = self._gossip.name, ("gossip",)
             self.momentum = MOMENTUM_ON_A_GRAPH if momentum is MOMENTUM else momentum
             self.gamma = gamma or _stable_gamma(self._gossip, world, self.momentum, outer_lr)
         else:
@@ -111,9 +112,12 @@ class DiLoCo(FromStart):
             self._set_out(step)  # once more, since the stored run may have had other fragments or another period
         self._is_new = False
 
+    @property
+    def has_exchanged(self) -> bool:
+        return self._due(self.number) is not None
+
     def learn(self, lr: float) -> bool:
         moved = super().learn(lr)
-        self._has_mixed = self._due(self.number) is not None
         with self.exchanging():
             if (fragment := self._due(self.number)) is not None:  # it set out a step ago
                 self._arrive(fragment)

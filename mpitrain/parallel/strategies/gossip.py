@@ -1,123 +1,73 @@
-"""Gossip: in each step a rank takes the mean with a few neighbours. Nobody waits for all others.
+"""The strategy `gossip`: each rank trains its own model, and in each step takes the mean with one other rank.
 
-    D-PSGD      x = mean of one's own x and the neighbours', - lr * gradient(x)     both x are those before the step
-    SGP         x = x - lr * gradient(x / w); then x and w are mixed over a directed graph
+    x = optimiser(x + drift, gradient + offset)
+    pull = mix(x) - x;   x += pull;   drift += gain * pull                  gain = 1 / log2(ranks), at most 1/4
 
-The graph is a gossip of the catalogue, such as ring or one_peer_exponential, or any that --topology takes; `mpitrain
-draw gossip` shows each, and how fast it brings all ranks to one value. Each step runs one of its rounds.
+Nobody waits for all others. Four corrections make it learn nearly as an allreduce does, also on unequal data:
 
-    Lian, Zhang, Zhang, Hsieh, Zhang and Liu, Can decentralized algorithms outperform centralized algorithms?, NIPS 2017
-    Assran, Loizou, Ballas and Rabbat, Stochastic gradient push for distributed deep learning, ICML 2019
-    Koloskova, Stich and Jaggi, Decentralized stochastic optimization and gossip algorithms with compressed
-    communication, ICML 2019 (CHOCO)
+    drift           always        makes a rank's step equal to its neighbours'            corrections.py
+    limit           SGD           shortens a step that the rank's own loss cannot bear    corrections.py
+    offset          the others    makes a rank's gradient equal to its neighbours'        corrections.py
+    longer steps    Adam ...      makes up for the noise of one rank's batch              longer_steps.py
+
+The drift is all that SGD needs. Clipping, and optimisers such as Adam, normalise each rank's gradient, and the mean of
+such steps points elsewhere than the step of the mean gradient. So with them about every eighth message carries the sum
+of the gradients, from which the offset learns. With SGD it takes the model's place. After longer steps each missed
+mixing would cost accuracy, so then that message has both.
+
+Nothing overlaps the message. A gradient at a model that lacks the last mixing costs several points at a large rate.
+
+The published methods have files of their own: dpsgd.py, sgp.py, choco.py, tracking.py, d2.py, quasi_global.py,
+relaysum.py and adpsgd.py. mixing.py runs the rounds of a graph.
 """
 
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
-from functools import partial
-from typing import Any, NamedTuple
+import itertools
+import math
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import Any, cast
 
 import numpy as np
 
-from mpitrain.base.array import Array, assign
-from mpitrain.collectives.algorithm import Algorithm
-from mpitrain.collectives.catalogue import GraphLike, gossip_named
-from mpitrain.collectives.graphs import is_endless
-from mpitrain.errors import UsageError
+from mpitrain.base.array import Array, namespace, to_host
+from mpitrain.base.process.ownership import is_ours
 from mpitrain.nn.layout import Layout
-from mpitrain.ops.cast import cast
-from mpitrain.parallel.compressors import Compressor, compressor_for, without_later_copies
-from mpitrain.parallel.pieces import ShardLayout
-from mpitrain.parallel.strategies.buckets import HEADER
+from mpitrain.ops.flat import OnePass, add_scaled
+from mpitrain.optim import SGD, Adam, Clipped
+from mpitrain.parallel.strategies.corrections import FORGET, Drift, Offset, StepLimit, stable_gain
+from mpitrain.parallel.strategies.longer_steps import LongerSteps
+from mpitrain.parallel.strategies.mixing import mixing_with_means, running_sums_of
 from mpitrain.parallel.strategies.own_models import OwnModels
-from mpitrain.parallel.strategies.strategy import wide
+from mpitrain.parallel.strategies.strategy import Traits
 from mpitrain.parallel.update import Update
-from mpitrain.world import Plan, Work, World
+from mpitrain.world import World
+
+WINDOW = 8
+"""One in so many messages carries gradients, if any does."""
 
 
-class _Unplanned(NamedTuple):
-    """What stands for a plan where each round has a new graph."""
+class CorrectedGossip(OwnModels):
+    """Gossip with one partner a step, in which each rank corrects the drift that its own data cause.
 
-    run: Callable[[], Array]
-    start: Callable[[], Work]
-
-
-class Gossip(OwnModels):
-    """The base class of decentralised SGD by gossip averaging, with a plan for each round of the graph.
-
-    Unless `average` is 0, all models are also replaced by their global mean once in that many steps.
+    Args:
+        world: The ranks that hold the same part of the model, one of each replica.
+        layout: The places of the parameters in the flat vectors.
+        updating: Makes the update, which holds the optimiser.
+        graph: The graph on which the ranks gossip.
+        average: Unless this is 0, all ranks also take the mean of their models once in so many steps.
+        limit: A step of SGD promises, to first order, at most so many times the rank's loss. 0 switches that off.
+        **options: Those of `OwnModels`.
     """
 
     collectives = ("gossip",)
-    pushes = False  # True if it divides by the weight of push-sum, so that ranks need not take means
-    running_sums: Any = None  # of the model's gossips, on virtual ranks with faults
-
-    def graph_named(self, graph: GraphLike, average: int) -> Algorithm:
-        """Return the gossip of a `graph`. Raise `UsageError` for one on which the models never come together."""
-        from mpitrain.analysis.consensus import checked_graph
-
-        found = checked_graph(graph, self.world.size, average, means=not self.pushes)
-        self.average, self.graph, self._graph = average, found, found.name
-        return found
-
-    def mix_by(self, buffer: Array, graph: GraphLike, average: int) -> bool:
-        """Make the plans; gives whether all ranks take means."""
-        from mpitrain.analysis.consensus import rounds_of, takes_means
-
-        found, size = self.graph_named(graph, average), self.world.size
-        self.plans = [
-            self.world.plan("gossip", buffer, algorithm=found.with_given(round=number))
-            for number in range(0 if is_endless(found) else rounds_of(found, size))
-        ]
-        self._mixed_in = buffer
-        self.running_sums = self.keep_running_sums(buffer)
-        return takes_means(found, size)
-
-    def keep_running_sums(self, buffer: Array) -> Any:
-        """Let the gossips of a buffer make up for lost messages, on virtual ranks with faults. Return its sums."""
-        is_faulty = getattr(self.world, "faulty_job", None) is not None
-        return self.world.running_sums(buffer) if is_faulty else None  # type: ignore[attr-defined]
-
-    @property
-    def plan(self) -> "Plan | _Unplanned | None":
-        """That of this step."""
-        return self.plan_of(self.number)
-
-    def plan_of(self, round: int) -> "Plan | _Unplanned | None":
-        """Return the plan of a round; None if the graph has no rounds."""
-        if is_endless(self.graph):
-            arguments = self._mixed_in, round
-            calls = (self.world.gossip, self.world.start_gossip)
-            return _Unplanned(*(partial(call, *arguments, algorithm=self.graph) for call in calls))
-        return self.plans[round % len(self.plans)] if self.plans else None
-
-    def average_all(self) -> None:
-        """If it is time."""
-        if self.average and (self.number + 1) % self.average == 0:
-            self.world.allreduce(self.masters, "mean")
-
-
-def can_overlap(world: World) -> bool:
-    """Return whether messages may travel while the ranks compute. In shared memory, only the cores move bytes."""
-    return world.size > 1 and world.engine != "shared"
-
-
-def no_means(graph: GraphLike) -> UsageError:
-    if isinstance(graph, str):
-        return UsageError(f"dpsgd(graph={graph}): its ranks do not take means; use sgp(graph={graph})", agreed=True)
-    name = gossip_named(graph).name
-    return UsageError(f"dpsgd(graph={name}): its ranks do not take means; use the strategy sgp", agreed=True)
-
-
-class DPSGD(Gossip):
-    """Decentralised parallel SGD (D-PSGD): each rank averages its model with its neighbours' in every step.
-
-    The models are exchanged while the gradients are computed. In shared memory, where only the cores move bytes, they
-    are mixed afterwards and in place.
-    """
-
     outlives = ("lose", "crash", "cut")
-    _more_vectors = 1
+    traits = Traits(more_vectors=3, mixes_statistics=True, corrects_steps=True)
+    kept: tuple[str, ...] = ("longer",)
+    longer = True  # marks the checkpoints whose runs may take longer steps; see training/upgrade/strategies.py
+    offset: Offset | None = None
+    longer_steps: LongerSteps | None = None
+    heard_sums: Array | None = None  # of batch norm; see training/trainer/gossiped_statistics.py
+    sums_of_both: Any = None  # as `Mixing.running_sums`, of the messages that carry model and gradients
 
     def __init__(
         self,
@@ -125,199 +75,150 @@ class DPSGD(Gossip):
         layout: Layout,
         updating: Callable[..., Update],
         *,
-        graph: GraphLike = "ring",
+        graph: str = "one_peer_exponential",
         average: int = 0,
+        limit: float = 3.0,
         **options: Any,
     ):
         super().__init__(world, layout, updating, **options)
-        self.mixed = world.empty(layout.count, self.masters.dtype) if can_overlap(world) else self.masters
-        if not self.mix_by(self.mixed, graph, average):
-            raise no_means(graph)
-        self._work: Work | None = None
-
-    def begin(self, step: int) -> None:
-        super().begin(step)
-        if self.mixed is not self.masters and self.plan is not None:
-            with self.exchanging():
-                self.mixed[...] = self.masters
-                self._work = self.plan.start()
-
-    def learn(self, lr: float) -> bool:
-        with self.exchanging():
-            if self._work is not None:
-                self._work.wait()
-                self.masters[...] = self.mixed
-            elif self.plan is not None:
-                self.plan.run()
-            self.average_all()
-        return super().learn(lr)
-
-
-class SGP(Gossip):
-    """Stochastic gradient push: gossip by push-sum, which also works on directed graphs.
-
-    `masters` are the paper's x, `weight` its w, which travels before them; the network reads x / w. On graphs where
-    all ranks take means w stays 1, until a rank crashes or a link is cut."""
-
-    kept: tuple[str, ...] = ("weight",)
-    pushes = True
-    outlives = ("lose", "crash", "cut")
-    _mean_weights: tuple[float, ...] = 1.0, 1.0  # of x, and of its moving average; faults take some away
-
-    def __init__(
-        self,
-        world: World,
-        layout: Layout,
-        updating: Callable[..., Update],
-        *,
-        graph: GraphLike = "one_peer_exponential",
-        average: int = 0,
-        dtype: Any = np.float32,
-        **options: Any,
-    ):
-        message = world.empty(HEADER + layout.count, wide(dtype))
-        message[:HEADER] = 0
-        self.weight = message[:1]
-        self.weight[...] = 1
-        super().__init__(world, layout, updating, dtype=dtype, masters=message[HEADER:], **options)
-        takes_means = self.mix_by(message, graph, average)
-        if self.running_sums is not None:
-            self.running_sums.has_weight = True
-        if self.copy is None and (self.running_sums is not None or not takes_means):
-            self.values = self.masters.copy()
-        self.average_weight = 1.0  # the w of the moving average of x
-        if self.update.average is not None:
-            self.kept = (*self.kept, "average_weight")
+        self.mixing = self.mix_by(mixing_with_means("gossip", world, self.masters, graph, average))
+        self.drift = Drift(self.masters, stable_gain(self.mixing.graph, world.size))
+        if self.mixing.running_sums is not None:  # pulls that come late would make it unstable
+            self.drift.gain *= (1 - self.mixing.running_sums.lost_share) ** 2
+        is_linear = type(self.update.plain) is SGD and self.update.clip == math.inf
+        self.limit = StepLimit(limit if is_linear and world.size > 1 else 0)
+        if not is_linear:
+            self.track_gradients()
+        if world.size > 1 and self.update.normalises:
+            self.longer_steps = LongerSteps(self.masters, world.size, self.update.is_adam)
+            self._both = namespace(self.masters).empty(2 * len(self.masters), self.masters.dtype)
+            self.sums_of_both = running_sums_of(world, self._both)
+        # Messages that carry both must come to each round of the graph in turn.
+        self._long_window = next(one for one in itertools.count(WINDOW) if math.gcd(one, len(self.plans) or 1) == 1)
 
     def learn(self, lr: float) -> bool:
-        moved = super().learn(lr)
-        if moved and self.update.average is not None:
-            self.average_weight += (1 - self.update.average.last_decay) * (float(self.weight[0]) - self.average_weight)
+        """Take a corrected step of the optimiser, and mix the model with a neighbour's. Collective."""
+        update = self.update
+        window = WINDOW if self.longer_steps is None else self._long_window
+        sends_gradients = self.offset is not None and self.number % window == window - 1
+        sends_model = not sends_gradients or self.longer_steps is not None
+
+        clipped = self._corrected_norm()
+        with OnePass(update.is_one_kernel, self.masters, self.gradients, getattr(self.longer_steps, "smoothed", None)):
+            self.drift.add_to(self.masters, lr)
+            moved = self._descend(lr, clipped)
+            if sends_model:
+                self.drift.before_mixing(self.masters)
+        if clipped is not None and self.longer_steps is not None:
+            self.longer_steps.measure_signal(self.gradients, self._norm, update.norm_of)
+
         with self.exchanging():
-            if self.plan is not None:
-                self.plan.run()
-            self.average_all()
-        return moved
-
-    def average_all(self) -> None:
-        super().average_all()
-        if self.average and (self.number + 1) % self.average == 0:
-            self.weight[...] = 1  # as the mean of all weights is
-
-    def _stand_in(self, replace_if_crashed: Callable[[Array], Array]) -> None:
-        super()._stand_in(replace_if_crashed)
-        own = np.array([float(self.weight[0]), self.average_weight], float)
-        self._mean_weights = tuple(replace_if_crashed(own).tolist())
-        self.weight[...] = own[0]
-        self.average_weight = float(own[1])
-        self.publish()
-
-    def join(self) -> None:
-        super().join()
-        if (weight := self._mean_weights[self.update.average is not None]) != 1:
-            self.masters /= weight
-
-    def own_state(self) -> dict[str, Array]:
-        """Scale x and w so that the mean of w is 1: a reader takes the mean of x for the model."""
-        state, (weight, of_average) = super().own_state(), self._mean_weights
-        weights = {"values": weight, "weight": weight, "average.average": of_average, "average_weight": of_average}
-        return state | {name: state[name] / one for name, one in weights.items() if name in state and one != 1}
-
-    def load_state(self, state: Mapping[str, Array]) -> None:
-        super().load_state(state)
-        self._mean_weights = 1.0, 1.0
-
-    def _is_vector(self, array: Array) -> bool:
-        is_weight = array is self.weight and isinstance(self.layout, ShardLayout)  # a shard may have one element, too
-        return super()._is_vector(array) and not is_weight
-
-    def publish(self) -> None:
-        if self.values is not self.masters:
-            cast(self.masters if self.weight[0] == 1 else self.masters / self.weight, self.values)
-
-    @contextmanager
-    def consensus(self) -> Iterator[None]:
-        with self._with_weight(1.0, super().consensus()):
-            yield
-
-    @contextmanager
-    def _own_model(self) -> Iterator[Array]:
-        weight = float(self.weight[0]) if self.update.average is None else self.average_weight
-        with self._with_weight(weight, super()._own_model()) as masters:
-            yield masters / self.weight
-
-    @contextmanager
-    def _with_weight(self, weight: float, change: AbstractContextManager[Any]) -> Iterator[Any]:
-        """Let w be this `weight` for the x that a `change` brings. Yield what that yields."""
-        kept = self.weight.copy()
-        self.weight[...] = weight
-        with change as given:
-            try:
-                yield given
-            finally:
-                self.weight[...] = kept
-
-
-class ChocoSGD(Gossip):
-    """CHOCO-SGD: decentralised SGD that sends compressed differences.
-
-    All neighbours of a rank have the same copy of its model, `shown`. Each message is what that copy lacks, which gives
-    error feedback. `heard` is the weighted sum of the neighbours' copies and the rank's own.
-    """
-
-    kept = ("shown", "heard")
-    _more_vectors = 1  # `shown` stands for the error of compression
-
-    def __init__(
-        self,
-        world: World,
-        layout: Layout,
-        updating: Callable[..., Update],
-        *,
-        compress: Callable[[Layout, int], Compressor],
-        graph: GraphLike = "ring",
-        gamma: float = 0.1,
-        average: int = 0,
-        **options: Any,
-    ):
-        """`gamma`: how much of the way to the neighbours' copies it goes in each step."""
-        from mpitrain.analysis.consensus import neighbours_of, rounds_of, takes_means
-
-        super().__init__(world, layout, updating, **options)
-        found, self.gamma = self.graph_named(graph, average), gamma
-        if rounds_of(found, world.size) > 1:
-            name = graph if isinstance(graph, str) else found.name
-            raise UsageError(f"dpsgd(graph={name}): expected one round with --compress, such as ring", agreed=True)
-        if not takes_means(found, world.size):
-            raise no_means(graph)
-        self.compressor = compressor_for(compress, layout, world.rank)
-        self._weights, self._hearing = neighbours_of(found, world.rank, world.size)
-        self.shown, self.heard = np.zeros_like(self.masters), np.zeros_like(self.masters)
-
-    def learn(self, lr: float) -> bool:
-        moved = super().learn(lr)
-        if not self.layout.size:  # a stage on which nothing learns
-            return moved
-        with self.exchanging():
-            world, own = self.world, self._weights
-            packed = self.compressor.pack(without_later_copies(self.masters - self.shown, self.layout))
-            coming = {peer: np.empty_like(packed) for peer in own if peer != world.rank}
-            works = [world.start_recv(room, peer) for peer, room in coming.items()]
-            works += [world.start_send(packed, peer) for peer in self._hearing]
-            self.compressor.add(packed, self.shown, 1.0)
-            self.compressor.add(packed, self.heard, own.get(world.rank, 0.0))
-            for work in works:
+            work = None
+            if self.heard_sums is not None:
+                work = self.world.start_gossip(self.heard_sums, self.number, algorithm=self.mixing.graph)
+            if sends_gradients:
+                self._mix_gradients(window)
+            elif self.offset is None or self.longer_steps is not None:
+                self.mixing.mix(self.number)
+            else:
+                self.mixing.mix(self.number - self.number // window)  # the messages without the model take no round
+            if sends_model:
+                self.drift.after_mixing(self.masters)
+            if work is not None:
                 work.wait()
-            for peer, room in coming.items():
-                self.compressor.add(room, self.heard, own[peer])
-            self.masters += np.float32(self.gamma) * (self.heard - self.shown)
-            self.average_all()
+            self.mixing.average_if_due(self.number, self.masters)
         return moved
 
-    def own_state(self) -> dict[str, Array]:
-        return super().own_state() | self.compressor.state()
+    def _corrected_norm(self) -> Clipped | None:
+        """Add the offset to the gradients, and measure them. Return None unless the optimiser is to step down them."""
+        if self.update.is_taken:
+            return None
+        self._scale = self.update.scale  # to measure may change it
+        if self.offset is not None:
+            self.offset.add_to(self.gradients, self._scale)
+        clipped = self.update.measure(self.gradients)
+        self._norm = (self.update.norm or 0.0) * self._scale
+        return clipped
 
-    def load_state(self, state: Mapping[str, Array]) -> None:
-        super().load_state(state)
-        for name, array in self.compressor.state().items():
-            assign(array, state[name])
+    def _descend(self, lr: float, clipped: Clipped | None) -> bool:
+        """Let the optimiser take its limited or longer step. Return False if the gradients are not finite."""
+        update = self.update
+        if clipped is None:
+            return update.is_taken and update.apply(self.gradients, lr)
+        if self.longer_steps is not None:
+            self._step_longer(self.longer_steps, lr, clipped.scale)
+            if not is_ours(type(update.plain)):  # it may have changed the gradients
+                self._norm = update.norm_of(self.gradients)
+            self.longer_steps.compare(self.gradients, self._norm)
+        elif self.limit.limit:
+            norm = update.norm or 0.0
+            update.move(
+                self.gradients, lr, clipped.scale * self.share_of_step(lr * update.least_lr_scale * norm * norm)
+            )
+        else:
+            update.move(self.gradients, lr, clipped.scale)
+        if self.offset is not None:
+            self.offset.count(self.gradients, self._scale)
+        return True
+
+    def _step_longer(self, longer: LongerSteps, lr: float, scale: Any) -> None:
+        """Step down `scale` times the gradients: Adam by their running mean, other optimisers at a higher rate."""
+        if longer.smoothed is None:
+            with ExitStack() as undo:
+                for _, _, optimiser in self.update.segments:
+                    if optimiser.decoupled and "weight_decay" in (settings := vars(optimiser)):
+                        undo.callback(settings.update, weight_decay=settings["weight_decay"])
+                        settings["weight_decay"] = longer.decay(settings["weight_decay"])
+                self.update.move(self.gradients, longer.rate(lr), scale)
+            return
+        scale = scale if type(scale) is float else float(np.ravel(to_host(scale))[0])
+        add_scaled(longer.smoothed, longer.newest_share * scale, self.gradients, 1 - longer.newest_share)
+        for span, _, adam in cast(list[tuple[slice, float, Adam]], self.update.segments):
+            add_scaled(adam.mean, longer.missed(adam.betas[0]) * scale, self.gradients[span])
+            add_scaled(adam.mean, -longer.missed(adam.betas[0]), longer.smoothed[span])
+        self.update.move(longer.smoothed, lr, 1.0)
+
+    def _mix_gradients(self, window: int) -> None:
+        """Exchange the sums of a window's gradients: with the models after longer steps, else in their place."""
+        assert self.offset is not None
+        self.offset.vector *= 1 - FORGET
+        if self.longer_steps is None:
+            self.drift.without_mixing()
+            self.offset.mix(self.number // window, 0.5 / window)
+            return
+        count = len(self.masters)
+        self._both[:count] = self.masters
+        self._both[count:] = self.offset.gradient_sum
+        self.world.gossip(self._both, self.number, algorithm=self.mixing.graph)
+        self.masters[...] = self._both[:count]
+        self.offset.learn_from(self._both[count:], 0.5 / window)
+
+    def take_loss(self, loss: Callable[[], float]) -> None:
+        if self.limit.limit:
+            self.limit.loss = loss()
+
+    def share_of_step(self, promised: float) -> float:
+        """Return the factor for gradients whose step would lower the loss by so much, to first order."""
+        return self.limit.share(promised, self.replica_weight if self.weighs == "gradients" else 1.0)
+
+    def track_gradients(self) -> None:
+        """Correct the gradients by an offset from now on."""
+        self.weighs = "gradients"  # all ranks follow their mean, whatever their rates are
+        self.offset = Offset(self.masters, self.world, self.mixing)
+
+    def carry_statistics(self, count: int) -> Array:
+        """Return a vector of at least `count` zeros, which each step mixes and each checkpoint keeps."""
+        count += count == len(self.masters)  # else it would be saved as parameters are
+        self.heard_sums = namespace(self.masters).zeros(count, np.float64)
+        self.kept += ("heard_sums",)
+        self.weighs = "gradients"  # the sums of the backward must have the weights, or their terms would not cancel
+        return self.heard_sums
+
+    def _corrections(self) -> list[Any]:
+        return [one for one in (self.drift, self.limit, self.offset, self.longer_steps) if one is not None]
+
+    def forget_neighbours(self) -> None:
+        """Learn the corrections anew: those of the ranks that are left do not add up to 0, and would move the mean."""
+        self.drift.vector[...] = 0
+        if self.offset is not None:
+            self.offset.vector[...] = 0

@@ -90,11 +90,17 @@ class LocalSGD(FromStart):
             self._round = step // self.every
             self.sits_out = not self.replica_weight
 
+    @property
+    def has_exchanged(self) -> bool:
+        return (self.number + 1) % self.every == 0
+
+    @property
+    def wants_mean_statistics(self) -> bool:
+        return self._draws and self.has_exchanged  # else those of the next round would be old
+
     def learn(self, lr: float) -> bool:
         moved = super().learn(lr)
-        self._has_mixed = (self.number + 1) % self.every == 0
-        self._averages_statistics = self._has_mixed and self._draws  # else those of the next round would be old
-        if self._has_mixed:
+        if self.has_exchanged:
             with self.exchanging():
                 if self.feedback is None:
                     self._weigh(self.masters)

@@ -17,7 +17,7 @@ import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from numbers import Integral, Real
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -32,6 +32,9 @@ from mpitrain.ops.changes import checksum
 from mpitrain.parallel.strategies.strategy import Exchanged, Strategy
 from mpitrain.parallel.update import Update
 from mpitrain.world import Event, World
+
+if TYPE_CHECKING:
+    from mpitrain.parallel.strategies.mixing import Mixing
 
 MOST_RATE = 2.0
 """The highest factor on a replica's learning rate. If a weight is higher, the rates of all replicas are lowered."""
@@ -60,7 +63,6 @@ class OwnModels(Strategy):
     outlives: tuple[str, ...] = ()
     """The kinds of faults of virtual ranks after which it goes on: any of "lose", "crash" and "cut". Name them only if
     `learn` communicates by gossips alone."""
-    _most_lost = 1.0  # the share of lost messages up to which it learns well
     _rate_of_all = 1.0  # see `MOST_RATE`
     _mean: tuple[int, np.ndarray] | None = None  # a checksum of the masters at the last `join`, and its result
 
@@ -82,7 +84,23 @@ class OwnModels(Strategy):
         self._counted = 0.0  # until when
 
     def begin(self, step: int) -> None:
-        self.number, self._mean = step, None
+        self.number = step
+        self._mean = None
+
+    def mix_by(self, mixing: "Mixing") -> "Mixing":
+        """Take the plans and the graph of a built-in gossip for the strategy's own, and return that gossip."""
+        self.plans = mixing.plans
+        self.graph_name = mixing.graph.name
+        return mixing
+
+    def _corrections(self) -> list[Any]:
+        """Return the objects whose state belongs to the strategy's; see corrections.py."""
+        return []
+
+    def _kept(self) -> dict[str, tuple[Any, str]]:
+        """Return the object and the attribute that hold each entry of the state, besides those of `Strategy`."""
+        of_corrections = {key: (one, name) for one in self._corrections() for key, name in one.kept.items()}
+        return of_corrections | {name: (self, name) for name in self.kept}
 
     def _weigh(self, vector: Array) -> None:
         """Multiply a vector by this replica's weight, if the strategy takes weighted means."""
@@ -108,8 +126,10 @@ class OwnModels(Strategy):
         if moved is None:
             where = begins(type(self).learn)
             raise UsageError(f"{where}: learn returned None: expected True, or False if it has not learnt")
-        seconds, self.seconds, now = self.seconds, 0.0, self.world.now()
-        return Exchanged(loss_sum, score_sum, seconds, now, now), moved
+        now = self.world.now()
+        exchanged = Exchanged(loss_sum, score_sum, self.seconds, now, now)
+        self.seconds = 0.0
+        return exchanged, moved
 
     def learn(self, lr: float) -> bool:
         """Update this rank's model with its own gradients. A subclass adds its exchange of `self.masters`.
@@ -128,7 +148,8 @@ class OwnModels(Strategy):
     @contextmanager
     def exchanging(self) -> Iterator[None]:
         """Time a `with` block as communication. It may change `masters`; afterwards the model reads the new ones."""
-        began, before = self.world.now(), self.seconds
+        began = self.world.now()
+        before = self.seconds
         yield
         self.publish()
         self._counted = self.world.now()
@@ -144,15 +165,16 @@ class OwnModels(Strategy):
             self.seconds += now - max(event.begun, self._counted)
             self._counted = now
 
-        before = {name: self._saved(name) for name in self.kept}
-        self._counted, end = self.world.now(), self.world.observe(count)
+        before = {name: self._saved(self, name) for name in self.kept}
+        self._counted = self.world.now()
+        end = self.world.observe(count)
         try:
             yield
         finally:
             end()
         self.publish()
         for name, was in before.items():
-            if ((new := self._saved(name)).shape, new.dtype) != (was.shape, was.dtype):
+            if ((new := self._saved(self, name)).shape, new.dtype) != (was.shape, was.dtype):
                 raise self._cannot_keep(name, f"has changed from {was.shape} {was.dtype} to {new.shape} {new.dtype}")
 
     @contextmanager
@@ -174,7 +196,7 @@ class OwnModels(Strategy):
         self.world.allreduce(self.masters, "mean", algorithm="direct")  # in rank order: the same bits on each engine
         self._mean = own, np.array(to_host(self.masters))
 
-    def _forget_neighbours(self) -> None:
+    def forget_neighbours(self) -> None:
         """Drop what holds only for the graph so far: a fault has changed it. All ranks do so after the same step."""
 
     def _stand_in(self, replace_if_crashed: Callable[[Array], Array]) -> None:
@@ -184,15 +206,20 @@ class OwnModels(Strategy):
             replace_if_crashed(self.update.average.average)
         self.publish()
 
+    @property
+    def push_sum_weight(self) -> Array | None:
+        """The number by which the masters are divided before the model reads them, as in push-sum; else None."""
+        return None
+
     def state(self) -> dict[str, Array]:
         return {}
 
     def own_state(self) -> dict[str, Array]:
-        return super().state() | super().own_state() | {name: self._saved(name) for name in self.kept}
+        return super().state() | super().own_state() | {key: self._saved(*at) for key, at in self._kept().items()}
 
-    def _saved(self, name: str) -> Array:
-        """Numbers are all saved as floats: one that begins as 0 may be 0.9 later."""
-        value = getattr(self, name, None)
+    def _saved(self, holder: object, name: str) -> Array:
+        """Return an attribute as an array. Numbers become floats: one that begins as 0 may be 0.9 later."""
+        value = getattr(holder, name, None)
         if isinstance(value, namespace(value).ndarray):
             return value
         if not isinstance(value, Real | np.bool_) or (isinstance(value, Integral) and float(value) != int(value)):
@@ -206,12 +233,12 @@ class OwnModels(Strategy):
         )
 
     def load_state(self, state: Mapping[str, Array]) -> None:
-        for name in self.kept:
-            value = getattr(self, name)
+        for key, (holder, name) in self._kept().items():
+            value = getattr(holder, name)
             if isinstance(value, namespace(value).ndarray):
-                assign(value, state[name])
-            elif isinstance(value, Integral) and state[name] % 1:
-                setattr(self, name, float(state[name]))
+                assign(value, state[key])
+            elif isinstance(value, Integral) and state[key] % 1:
+                setattr(holder, name, float(state[key]))
             else:
-                setattr(self, name, type(value)(state[name]))
+                setattr(holder, name, type(value)(state[key]))
         super().load_state(state)

@@ -14,20 +14,25 @@ replaced by that of `quasi`.
 from collections.abc import Callable
 from typing import Any
 
+from mpitrain.base.array import namespace
 from mpitrain.errors import UsageError
 from mpitrain.nn.layout import Layout
 from mpitrain.ops.flat import add_scaled, tiles_of
-from mpitrain.parallel.strategies.corrections import CorrectingGossip
+from mpitrain.optim import SGD
+from mpitrain.parallel.strategies.mixing import mixing_with_means
+from mpitrain.parallel.strategies.own_models import OwnModels
+from mpitrain.parallel.strategies.strategy import Traits
 from mpitrain.parallel.update import Update
 from mpitrain.world import World
 
 
-class QuasiGlobalMomentum(CorrectingGossip):
+class QuasiGlobalMomentum(OwnModels):
     """Gossip with SGD whose momentum is estimated from the moves of the model, of which it keeps the share `mu`."""
 
-    name = "quasi_global"
+    collectives = ("gossip",)
+    outlives = ("lose", "crash", "cut")
     kept = ("quasi", "velocity")
-    _more_vectors = 3
+    traits = Traits(more_vectors=3, corrects_steps=True)
 
     def __init__(
         self,
@@ -39,26 +44,31 @@ class QuasiGlobalMomentum(CorrectingGossip):
         mu: float = 0.9,
         **options: Any,
     ):
-        super().__init__(world, layout, updating, graph, 0, **options)
-        if self.sgd is None:
+        super().__init__(world, layout, updating, **options)
+        self.mixing = self.mix_by(mixing_with_means("quasi_global", world, self.masters, graph))
+        if type(self.update.plain) is not SGD:
             raise UsageError(
                 "strategy quasi_global: expected the optimiser SGD with one momentum, which it replaces; use that, or "
                 "the strategy gossip",
                 agreed=True,
             )
-        self.mu, self.quasi, self.velocity = mu, self.zeros(), self.zeros()
+        self.mu = mu
+        self.quasi = namespace(self.masters).zeros_like(self.masters)
+        self.velocity = self.quasi.copy()
 
     def learn(self, lr: float) -> bool:
         before = self.masters.copy()
-        moved = self.descend(lr)
-        if moved and lr and (sgd := self.sgd):
-            beta, ahead = sgd.momentum, sgd.momentum * sgd.nesterov
+        moved = self.update.apply(self.gradients, lr)
+        if moved and lr and type(sgd := self.update.plain) is SGD:
+            beta = sgd.momentum
+            ahead = sgd.momentum * sgd.nesterov
             for tile in tiles_of(before):
-                own, step = self.velocity[tile], (before[tile] - self.masters[tile]) / lr
+                own = self.velocity[tile]
+                step = (before[tile] - self.masters[tile]) / lr
                 self.masters[tile] += lr * beta * (ahead or 1) * (own - self.quasi[tile])
                 own[...] = (step + ahead * own) / (1 + ahead)
         with self.exchanging():
-            self.mix_models(self.number)
+            self.mixing.mix(self.number)
         if moved and lr:
             before -= self.masters
             add_scaled(self.quasi, (1 - self.mu) / lr, before, self.mu)

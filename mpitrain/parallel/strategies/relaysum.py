@@ -25,6 +25,7 @@ from mpitrain.collectives.graph_weights import both_ways, tree_from
 from mpitrain.nn.layout import Layout
 from mpitrain.parallel.pieces import fragments_of
 from mpitrain.parallel.strategies.own_models import OwnModels
+from mpitrain.parallel.strategies.strategy import Traits
 from mpitrain.parallel.update import Update
 from mpitrain.world import World
 
@@ -33,7 +34,7 @@ class RelaySum(OwnModels):
     """RelaySGD on double binary trees: each rank takes the mean of all models, each as old as its rank is far away."""
 
     kept: tuple[str, ...] = ("first", "second", "third", "counts")
-    _more_vectors = 8
+    traits = Traits(more_vectors=8)
 
     def __init__(
         self, world: World, layout: Layout, updating: Callable[..., Update], *, graph: GraphLike = "", **options: Any
@@ -54,7 +55,7 @@ class RelaySum(OwnModels):
         found = checked_graph(graph, self.world.size, means=False)
         branches = [*tree_from(0, links_of(found, self.world.size, "relaysum")).items()][1:]
         tree = both_ways([*branches, *(edge[::-1] for edge in branches)])[0]
-        self._graph, self.neighbours = found.name, [tree[self.world.rank]] * 2
+        self.graph_name, self.neighbours = found.name, [tree[self.world.rank]] * 2
         for place in range(3, max(map(len, tree.values()))):
             self.sums_heard.append(namespace(self.masters).zeros_like(self.masters))
             setattr(self, f"sum{place}", self.sums_heard[-1])

@@ -13,7 +13,7 @@ import numpy as np
 from mpitrain.base.array import Array, namespace
 from mpitrain.engines.agreement import rows
 from mpitrain.nn.layout import Layout
-from mpitrain.parallel.strategies.strategy import Exchanged, Strategy, wide
+from mpitrain.parallel.strategies.strategy import Exchanged, Strategy, Traits, wide
 from mpitrain.parallel.update import Update
 from mpitrain.world import World
 
@@ -27,6 +27,7 @@ class TrimmedMean(Strategy):
 
     of_own_samples = True
     weighs = "never"  # a faulty replica could claim any number of samples
+    traits = Traits(is_robust=True)
     algorithms, why = "alltoall + allgather", "each rank compares a part"
 
     def __init__(
@@ -61,7 +62,7 @@ class TrimmedMean(Strategy):
         exchanged = Exchanged(float(loss_sum), float(score_sum), 0.0, arrived, world.now(), asked)
         return exchanged, self.update.apply(self.gradients, lr)
 
-    def _robust_mean(self, own: Array) -> Array:
+    def robust_mean(self, own: Array) -> Array:
         """Return the trimmed mean of the replicas' vectors. Where the values that count are equal, it has their bits.
 
         Each rank compares one block, as in a step. Collective.

@@ -32,7 +32,7 @@ from mpitrain.ops.flat import add_scaled
 from mpitrain.optim import SGD
 from mpitrain.parallel.parameter_shard import ParameterShard
 from mpitrain.parallel.strategies.own_models import OwnModels
-from mpitrain.parallel.strategies.strategy import Strategy
+from mpitrain.parallel.strategies.strategy import Strategy, Traits
 from mpitrain.parallel.tickets import Counters
 from mpitrain.parallel.update import Update
 from mpitrain.world import World
@@ -51,9 +51,7 @@ class ParameterServer(OwnModels):
 
     own_pace = True
     weighs = "exchange"
-    _keeps_writes = False
-    _shares_optimiser = True
-    _more_vectors = 2
+    traits = Traits(more_vectors=2, keeps_writes=False, shares_optimiser=True)
     algorithms, why = "parameter server", "each rank at its own pace"
 
     def __init__(
@@ -83,6 +81,10 @@ class ParameterServer(OwnModels):
         self.shard = ParameterShard(world, self.update, self.served, self.parts, looks_ahead=self._is_stale)
         self.clocks = Counters(world, world.size)  # at rank 0: how often each rank has pushed since all have met
         self.steps = 0  # this rank's clock
+        self._targets = 1.0
+
+    def take_targets(self, count: float) -> None:
+        self._targets = count
 
     def learn(self, lr: float) -> bool:
         weight = self._targets if self.of_own_samples else 1 / self.world.size
@@ -107,7 +109,7 @@ class ParameterServer(OwnModels):
 
     def _anticipate(self, gradients: Array, lr: float) -> None:
         """Move the fetched parameters as the servers' SGD would, if all workers had these `gradients`."""
-        for span, lr_scale, optimiser in self.update._parts:
+        for span, lr_scale, optimiser in self.update.segments:
             if type(optimiser) is SGD:
                 add_scaled(self.masters[span], -lr * lr_scale, gradients[span])
 

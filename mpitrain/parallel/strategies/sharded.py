@@ -80,8 +80,8 @@ class ShardedOptimiser(BucketedStrategy):
         dtype = np.dtype(dtype)
         buckets = cut_buckets(layout.units if self.keeps_gradients else layout.blocks, bucket_bytes, dtype.itemsize)
         self.exchange_by(buckets, algorithm, dtype, self._vector(buckets, dtype, self.keeps_gradients))
-        self._divided = [bucket.span for bucket in buckets]
-        self.part = Shard(tuple(own_piece(span, world.rank, world.size) for span in self._divided))
+        self.divided_ranges = [bucket.span for bucket in buckets]
+        self.part = Shard(tuple(own_piece(span, world.rank, world.size) for span in self.divided_ranges))
         self._padding = [span for span in map(self.part.of, layout.padding) if span.start < span.stop]
         self._make_values(dtype, gather_algorithm or algorithm)
         if updating is not None:  # else a `Hybrid` brings the shard's vectors
@@ -96,7 +96,9 @@ class ShardedOptimiser(BucketedStrategy):
     def _make_values(self, dtype: np.dtype, algorithm: str) -> None:
         """Make the vector that the model reads, and the plans that fill it."""
         self.values = self._vector(self.buckets, dtype, self.keeps_values)
-        self.gathers = [self.world.plan("allgather", self.values[span], algorithm=algorithm) for span in self._divided]
+        self.gathers = [
+            self.world.plan("allgather", self.values[span], algorithm=algorithm) for span in self.divided_ranges
+        ]
 
     def _hold_part(self, updating: Callable[..., Update], seed: int, dtype: np.dtype) -> None:
         """Allocate and initialise this rank's masters, and make their update."""
@@ -178,7 +180,7 @@ class ShardedOptimiser(BucketedStrategy):
         return self.own_gradients
 
     def whole(self, own: Array, span: slice) -> Array:
-        return allgather_range(self.world, own, self.part, self._divided, span)
+        return allgather_range(self.world, own, self.part, self.divided_ranges, span)
 
     def close(self) -> None:
         super().close()
@@ -202,9 +204,9 @@ def allgather_range(world: World, own: Array, part: Shard, buckets: Sequence[sli
 def gather_range(strategy: Strategy, own: Array, span: slice) -> Array | None:
     """Return a range within one parameter of a sharded vector on the strategy's rank 0; else None. Collective."""
     world = strategy.world
-    if strategy.part is None or not strategy._divided:  # it is whole, or a custom strategy has divided it
+    if strategy.part is None or not strategy.divided_ranges:  # it is whole, or a custom strategy has divided it
         return strategy.whole(own, span)
-    bucket = next(one for one in strategy._divided if one.stop > span.start)
+    bucket = next(one for one in strategy.divided_ranges if one.stop > span.start)
     return world.gather(own[strategy.part.of(span)], counts=_counts_within(bucket, span, world.size))
 
 

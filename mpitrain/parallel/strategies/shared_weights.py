@@ -72,8 +72,8 @@ class SharedWeights(Strategy):
         self._everyones = world.reach(self.gradients)
         for rank in set(range(world.size)) - {world.rank}:
             stop_copying(self._everyones[rank])
-        self._divided = [slice(0, layout.count)]
-        self._own = own_piece(self._divided[0], world.rank, world.size)
+        self.divided_ranges = [slice(0, layout.count)]
+        self._own = own_piece(self.divided_ranges[0], world.rank, world.size)
         self.part = Shard((self._own,))
         self.masters = own = self.values[self._own]
         if dtype.itemsize < 4:
@@ -119,7 +119,7 @@ class SharedWeights(Strategy):
         return self.gradients[self._own]
 
     def whole(self, own: Array, span: slice) -> Array:
-        return allgather_range(self.world, own, self.part, self._divided, span)
+        return allgather_range(self.world, own, self.part, self.divided_ranges, span)
 
     def publish(self) -> None:
         super().publish()

@@ -34,6 +34,7 @@ from mpitrain.ops.flat import drop_tiny
 from mpitrain.parallel.compressors import SPARSE_SHARE, ChunkedTopK, Compressor, compressor_for, without_later_copies
 from mpitrain.parallel.strategies.diloco import DiLoCo, outer_graph
 from mpitrain.parallel.strategies.from_start import FromStart
+from mpitrain.parallel.strategies.strategy import Traits
 from mpitrain.parallel.update import Update
 from mpitrain.world import World
 
@@ -47,7 +48,7 @@ class SparseLoCo(FromStart):
     collectives = DiLoCo.collectives
     recipe = DiLoCo.recipe
     kept: tuple[str, ...] = ("start", "error")
-    _more_vectors = 1
+    traits = Traits(more_vectors=1)
 
     def __init__(
         self,
@@ -72,7 +73,7 @@ class SparseLoCo(FromStart):
         share = getattr(compress, "keywords", {}).get("share", SPARSE_SHARE)
         if graph:
             found = outer_graph(graph, world.size, algorithm)
-            self._graph, self.collectives = found.name, ("gossip",)
+            self.graph_name, self.collectives = found.name, ("gossip",)
             self.lead, self.kept = np.zeros_like(self.masters), (*self.kept, "lead", "has_moved")
             share /= self._merge_rounds(found)
         else:
@@ -103,24 +104,27 @@ class SparseLoCo(FromStart):
         merged, messages = world.allreduce(np.array([len(self._hearing), messages])).tolist()
         return float(merged * rounds / messages) if messages else 1.0
 
+    @property
+    def has_exchanged(self) -> bool:
+        return (self.number + 1) % self.every == 0
+
     def learn(self, lr: float) -> bool:
         moved = super().learn(lr)
-        self._has_mixed = (self.number + 1) % self.every == 0
-        if self._has_mixed and self.layout.size:  # on some stages nothing learns
+        if self.has_exchanged and self.layout.size:  # on some stages nothing learns
             with self.exchanging():
                 self.error *= self.momentum
                 self.masters -= self.start
                 self._weigh(self.masters)
                 self.error -= self.masters
-                if self._graph:
+                if self.graph_name:
                     self._mix_starts()
                 else:
                     self._join_starts()
-                if self._graph and self.outer_lr:
+                if self.graph_name and self.outer_lr:
                     self.error += self.gamma / self.outer_lr * self.lead
                 drop_tiny(self.error)
                 without_later_copies(self.error, self.layout)
-                if self._graph:
+                if self.graph_name:
                     self._tell_neighbours(self.compressor.pack(self.error))
                 else:
                     self.compressor.mean(self.world, self.error, self.masters, self.outer_lr)

@@ -13,7 +13,7 @@ with one of the short files beside this one.
 """
 
 import sys
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import Any, ClassVar, NamedTuple
 
@@ -64,6 +64,28 @@ class Exchanged(NamedTuple):
         return self.overlapped + self.ended - self.arrived
 
 
+class Traits(NamedTuple):
+    """What a built-in strategy declares to the trainer, beyond the attributes of `Strategy`.
+
+    Attributes:
+        more_vectors: The vectors like the masters that it keeps, besides those of the update and of compression.
+        keeps_writes: The next step begins with the masters as they are now.
+        shares_optimiser: There is one state of the optimiser, although replicas are not `alike`.
+        mixes_statistics: It has `carry_statistics`, for batch norm.
+        corrects_steps: It needs the optimiser's kind and rate, or changes the gradients before the optimiser gets them.
+        is_robust: No plain mean may combine the replicas' vectors; its method `robust_mean` does.
+        most_lost: The share of lost messages up to which it learns well.
+    """
+
+    more_vectors: int = 0
+    keeps_writes: bool = True
+    shares_optimiser: bool = False
+    mixes_statistics: bool = False
+    corrects_steps: bool = False
+    is_robust: bool = False
+    most_lost: float = 1.0
+
+
 class Strategy(NativeArguments):
     """The base class of strategies, which decide how replicas exchange gradients or parameters, and update them.
 
@@ -103,6 +125,8 @@ class Strategy(NativeArguments):
     "rate"; in the "exchange", where the strategy applies `replica_weight` itself; or "never"."""
     sits_out = False
     """If `begin` of an `OwnModels` sets this, the replica has no forward, backward and update in that step."""
+    traits: ClassVar[Traits] = Traits()
+    """What only built-in strategies declare."""
 
     values: Array
     gradients: Array
@@ -110,7 +134,10 @@ class Strategy(NativeArguments):
     update: Update
     copy: Array | None = None
     part: Shard | None = None
-    _divided: Sequence[slice] = ()  # the ranges of which `part` has this rank's even share, if it is made so
+    divided_ranges: Sequence[slice] = ()
+    """The ranges of which `part` has this rank's even share, if it is made so."""
+    graph_name = ""
+    """The name of the graph on which the strategy's state depends, if it has one."""
     every = 1
     """Steps between two exchanges."""
     feedback: ErrorFeedback | None = None
@@ -119,18 +146,9 @@ class Strategy(NativeArguments):
     """The seconds for which it has exchanged during the passes of this step so far."""
     _sample_weights: np.ndarray | None = None  # of all replicas, with a mean of 1; None if they count equally
     _pace = 1.0  # with `own_pace`: the steps of the run for each one that this rank has taken
-    _more_vectors = 0  # like the masters, that it keeps besides those of the update and of compression
-    _has_mixed = True  # the last step may have taken something from other replicas
-    _keeps_writes = True  # the next step begins with the masters as they are now
-    _robust_mean: Callable[..., Array] | None = None  # combines the replicas' vectors, if no plain mean may do that
-    _graph = ""  # the name of the graph on which its state depends, if it has one
-    _shares_optimiser = False  # there is one state of the optimiser, although replicas are not `alike`
-    _targets = 1.0  # with `own_pace`: over how many targets this step's gradients are the mean
-    _mixes_statistics = False  # it has `carry_statistics`, for batch norm
-    _averages_statistics = False  # the replicas are to take the mean of their running statistics after this step
-    _loss: float | None = None  # unless None, it is set before each `step`: the loss that has these gradients
     _averaged = False  # the masters and their moving average have changed places
-    _attributes: CustomAttributes | None = None  # the state that a program's subclass keeps without declaring it
+    custom_attributes: CustomAttributes | None = None
+    """The state that a program's subclass keeps without declaring it."""
 
     def __init_subclass__(cls, **options: Any) -> None:
         """Let a program's subclass note which attributes its own code sets."""
@@ -139,7 +157,8 @@ class Strategy(NativeArguments):
             cls.__setattr__ = _set_and_note  # type: ignore[method-assign, assignment]
 
     def __init__(self, world: World, layout: Layout):
-        self.world, self.layout = world, layout
+        self.world = world
+        self.layout = layout
         self.plans: Sequence[Plan] = ()  # the collectives that it runs again and again
         self.asked = NOTHING  # numbers of this rank's; a step gives their sums over all, at no message of their own
 
@@ -183,6 +202,26 @@ class Strategy(NativeArguments):
         weights = self._replica_weights
         return 1.0 if weights is None else float(weights[self.world.rank]) * self._pace
 
+    def take_pace(self, pace: float) -> None:
+        """Take note of how many steps the run has taken for each one of this rank. Only called with `own_pace`."""
+        self._pace = pace
+
+    def take_targets(self, count: float) -> None:
+        """Take note of the targets over which this step's gradients are the mean. Only called with `own_pace`."""
+
+    def take_loss(self, loss: Callable[[], float]) -> None:
+        """Call `loss` if the next `step` needs the mean loss of this replica. That call is collective for its ranks."""
+
+    @property
+    def has_exchanged(self) -> bool:
+        """Whether the last step may have taken something from other replicas."""
+        return True
+
+    @property
+    def wants_mean_statistics(self) -> bool:
+        """Whether the replicas are to take the mean of their running statistics after the last step."""
+        return False
+
     def _watch_attributes(self) -> None:
         """Look from now on for state in the attributes that a program's code has set, or will set."""
         if is_ours(type(self)):
@@ -197,11 +236,8 @@ class Strategy(NativeArguments):
             return [self.values, self.gradients, self.masters, *(getattr(self, name, None) for name in kept)]
 
         holder = Holder(self, slice(0, len(self.masters)), names, declared)
-        self._attributes = attributes = CustomAttributes([holder], self.masters)
+        self.custom_attributes = attributes = CustomAttributes([holder], self.masters)
         attributes.begin()
-
-    def _take_rule_of(self, saved: Collection[str]) -> None:
-        """Prepare to go on as a stored run began, which an earlier release may have `saved` with these arrays."""
 
     def _expect_writes(self) -> None:
         """Take note that the program may write into the masters before the next step. All ranks are told so."""
@@ -217,7 +253,7 @@ class Strategy(NativeArguments):
     @property
     def algorithms(self) -> str:
         """The algorithms of its plans, such as `ring` or `ring, recursive_doubling`; without plans, its graph."""
-        return ", ".join(dict.fromkeys(plan.algorithm for plan in self.plans)) or self._graph
+        return ", ".join(dict.fromkeys(plan.algorithm for plan in self.plans)) or self.graph_name
 
     @property
     def engines(self) -> str:
@@ -332,7 +368,8 @@ class Strategy(NativeArguments):
 
     def _swap_average(self) -> None:
         assert self.update.average is not None
-        average, self._averaged = self.update.average.average, not self._averaged
+        average = self.update.average.average
+        self._averaged = not self._averaged
         for start in range(0, len(average), BLOCK):
             block = slice(start, start + BLOCK)
             kept = self.masters[block].copy()
@@ -382,12 +419,18 @@ def _set_and_note(strategy: Strategy, name: str, value: Any) -> None:
     object.__setattr__(strategy, name, value)
     if not is_ours(caller := sys._getframe(1)):
         vars(strategy).setdefault("_custom_names", set()).add(name)
-        if strategy._attributes is not None and caller.f_locals.get("self") is not strategy:
-            strategy._attributes.begin(again=True)  # it is a setting, not state
+        if strategy.custom_attributes is not None and caller.f_locals.get("self") is not strategy:
+            strategy.custom_attributes.begin(again=True)  # it is a setting, not state
+
+
+def robust_mean_of(strategy: Strategy) -> Callable[[Array], Array] | None:
+    """Return the function that combines the replicas' vectors, if the strategy allows no plain mean."""
+    between: Any = strategy._between_replicas
+    return between.robust_mean if between.traits.is_robust else None
 
 
 def wide(dtype: Any) -> np.dtype:
-    """The type of the masters beside a network of that type."""
+    """Return the type of the masters beside a model that computes in `dtype`."""
     return max(np.dtype(dtype), np.dtype(np.float32))
 
 

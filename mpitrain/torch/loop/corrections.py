@@ -20,9 +20,9 @@ import torch
 
 from mpitrain.ops.norm import sum_of_squares
 from mpitrain.optim import SGD
-from mpitrain.parallel.strategies.corrected_gossip import CorrectedGossip
-from mpitrain.parallel.strategies.corrections import CorrectingGossip
+from mpitrain.parallel.strategies.gossip import CorrectedGossip
 from mpitrain.parallel.strategies.maker import Maker
+from mpitrain.parallel.strategies.strategy import Traits
 from mpitrain.torch.loop.batch_norm import GossipedNorms, norms_among
 from mpitrain.torch.loop.exchange import FlatVectors, StrategyExchange, Tensors, UsersUpdate
 from mpitrain.torch.loop.longer_steps import LongerTorchSteps, normalises
@@ -33,7 +33,7 @@ from mpitrain.world import World
 
 def corrects_steps(making: Maker) -> bool:
     """Return whether `making` makes a strategy that needs a `CorrectedExchange`."""
-    return isinstance(making.kind, type) and issubclass(making.kind, CorrectingGossip)
+    return getattr(making.kind, "traits", Traits()).corrects_steps
 
 
 class UsersStep(UsersUpdate):
@@ -77,27 +77,27 @@ class UsersStep(UsersUpdate):
 
 
 class CorrectedExchange(StrategyExchange):
-    """The exchange of a `CorrectingGossip` beside a loop's `objects`, with so many `microbatches`. Collective."""
+    """The exchange of a gossip that corrects its steps, beside a loop's `objects`. Collective."""
 
     def __init__(self, world: World, making: Maker, vectors: FlatVectors, objects: Objects, microbatches: int):
         super().__init__(world, making, vectors, partial(UsersStep, objects.optimisers.values()))
-        self._gossip, self._users = cast(CorrectingGossip, self.strategy), cast(UsersStep, self.strategy.update)
-        self._gossip.offsets_gradients = False
+        self._users = cast(UsersStep, self.strategy.update)
         self._names = {parameter: name for name, parameter in vectors.parameters.items()}
         self._made: list[torch.Tensor] = []  # the parameters whose gradient is only the offset
+        self._gossip = self.strategy if isinstance(self.strategy, CorrectedGossip) and world.size > 1 else None
         self._longer: LongerTorchSteps | None = None
         self._norms: GossipedNorms | None = None
-        if isinstance(self._gossip, CorrectedGossip) and world.size > 1:
+        if self._gossip is not None:
             if self._gossip.offset is None:
                 self._gossip.track_gradients()
             if norms := norms_among(objects.layers()):
                 self._norms = GossipedNorms(norms, self._gossip, microbatches)
-            self._gossip.gradients[...] = 0  # `measure_signal` also reads those that no pass has made
+            self._gossip.gradients[...] = 0  # the signal of longer steps also reads those that no pass has made
             self._longer = LongerTorchSteps(self._gossip, vectors)
         self._offsets: Tensors = {}
-        if self._gossip.offset is not None:
-            self._offsets = vectors.views(self._gossip.offset)
-            self._gradient_sums = vectors.views(self._gossip.gradient_sum)
+        if (offset := getattr(self.strategy, "offset", None)) is not None:
+            self._offsets = vectors.views(offset.vector)
+            self._gradient_sums = vectors.views(offset.gradient_sum)
 
     def begin(self, step: int) -> None:
         super().begin(step)
@@ -115,8 +115,10 @@ class CorrectedExchange(StrategyExchange):
 
     def mix_models(self, loss_sum: float) -> None:
         self._leave_optimisers()
-        if isinstance(self._gossip, CorrectedGossip) and self._gossip.lengthens and self._summed:
-            self._gossip.measure_signal()
+        if self._gossip is not None and (longer := self._gossip.longer_steps) is not None and self._summed:
+            norm = self._users.norm_of(self._gossip.gradients)
+            longer.compare(self._gossip.gradients, norm)
+            longer.measure_signal(self._gossip.gradients, norm, self._users.norm_of)
         with nullcontext() if self._norms is None else self._norms.with_running():
             super().mix_models(loss_sum)
 
@@ -171,19 +173,19 @@ class CorrectedExchange(StrategyExchange):
     @torch.no_grad()
     def _take_gradients(self, optimiser: Any, loss: float, scale: float) -> None:
         """Limit an optimiser's step, and add the corrected gradients of its parameters to their sums."""
-        if self._gossip._loss is not None:
-            self._gossip._loss = loss
-            self._limit_step(optimiser, scale)
+        if self._gossip is not None and self._gossip.limit.limit:
+            self._gossip.limit.loss = loss
+            self._limit_step(self._gossip, optimiser, scale)
         for name in (self._corrected - self._summed).intersection(map(self._names.get, parameters_of(optimiser))):
             self._summed.add(name)
             as_real(self._gradients[name]).nan_to_num_(0, 0, 0)  # the program may have repaired its `.grad`
             self._gradient_sums[name].add_(self._gradients[name])
 
-    def _limit_step(self, optimiser: Any, scale: float) -> None:
+    def _limit_step(self, gossip: CorrectedGossip, optimiser: Any, scale: float) -> None:
         """Shorten the gradients, which are `scale` times too large, as much as the strategy says."""
         rated = [(float(group["lr"]), one.grad) for group in optimiser.param_groups for one in group["params"]]
         rated = [(lr, gradient) for lr, gradient in rated if gradient is not None]
         promised = sum(lr * (torch.linalg.vector_norm(gradient).double() / scale) ** 2 for lr, gradient in rated)
-        if (share := cast(CorrectedGossip, self._gossip).share_of_step(float(promised))) < 1:
+        if (share := gossip.share_of_step(float(promised))) < 1:
             for _, gradient in rated:
                 gradient.mul_(share)

@@ -44,7 +44,10 @@ class UsersUpdate:
     """What a strategy has in the place of `Update`. Unless it `moves` the values, it notes what was `applied`."""
 
     average = loss_scale = None
-    scale, clip = 1.0, np.inf
+    scale = 1.0
+    clip = np.inf
+    is_taken = True
+    is_one_kernel = False
 
     def __init__(self, values: np.ndarray, **_: Any):
         self._values = values

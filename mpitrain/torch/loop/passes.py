@@ -26,7 +26,7 @@ from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.parallel.mesh import Mesh
 from mpitrain.parallel.strategies.maker import Maker
-from mpitrain.parallel.strategies.strategy import Exchanged
+from mpitrain.parallel.strategies.strategy import Exchanged, robust_mean_of
 from mpitrain.torch.loop import randomness
 from mpitrain.torch.loop.batches import DatasetBatches
 from mpitrain.torch.loop.buffers import ForwardChanges
@@ -42,6 +42,7 @@ from mpitrain.torch.loop.values import Section, as_real, is_dense
 from mpitrain.torch.loop.wrappers import hidden_wrappers, sums_gradients
 from mpitrain.training.description.options import Options
 from mpitrain.training.trainer.reproducible import algorithm_for
+from mpitrain.training.upgrade.strategies import keep_rule_of_run
 from mpitrain.training.weights.saving import maker_of
 from mpitrain.world import World
 
@@ -403,7 +404,8 @@ class TorchPasses:
         self._stepped = []
         if self._scalers:
             self.counts[self.done] = float(total[COUNT])
-        moves, robust_mean = slice(USES + len(self._parameters), None), exchange.strategy._robust_mean
+        moves = slice(USES + len(self._parameters), None)
+        robust_mean = robust_mean_of(exchange.strategy)
         if robust_mean is not None and total[moves].size:
             self._changes.end(robust_mean(local[moves] / (local[SAMPLES] or 1)))
         else:
@@ -487,7 +489,7 @@ class TorchPasses:
         """
         self.counts = saved.read("counts") if saved.has("counts") else {}
         state = saved.read("strategy")
-        self.exchange.strategy._take_rule_of(state)
+        keep_rule_of_run(self.exchange.strategy, state)
         is_foreign = (
             saved.notes.get("made_by", self.maker) != self.maker or state.keys() != self.exchange.state().keys()
         )

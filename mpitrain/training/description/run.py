@@ -19,6 +19,7 @@ from mpitrain.models import CLASSES, NUMBERS
 from mpitrain.models.forecast import rollout_of
 from mpitrain.models.task import Task
 from mpitrain.parallel.strategies.maker import Maker
+from mpitrain.parallel.strategies.strategy import Traits
 from mpitrain.training.description.network import Component, Network
 from mpitrain.training.description.options import Options
 
@@ -89,7 +90,7 @@ class Exchange(NamedTuple):
             or is_ours(known)
             or bool(getattr(known, "elementwise", False)),
             "graph" in parameters_of(kind),
-            bool(getattr(known, "_mixes_statistics", False)),
+            getattr(known, "traits", Traits()).mixes_statistics,
         )
 
 

@@ -7,6 +7,7 @@ from functools import partial
 
 from mpitrain.base.messages.spelling import spelled
 from mpitrain.base.process.assignments import parameters_of
+from mpitrain.base.process.ownership import is_ours
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import (
     CATALOGUE,
@@ -23,7 +24,6 @@ from mpitrain.collectives.graphs import graph_of, is_graph_file
 from mpitrain.errors import ScheduleError, UsageError
 from mpitrain.optim import OPTIMISERS, Optimiser
 from mpitrain.parallel import SHARDED, SharedWeights
-from mpitrain.parallel.strategies.gossip import Gossip
 from mpitrain.parallel.strategies.maker import Maker
 from mpitrain.training.description.options import Options
 from mpitrain.training.description.run import Ranks
@@ -69,10 +69,9 @@ def optimiser_of(given: Callable[..., Optimiser] | str, options: Options) -> Cal
 
 def collectives_of(making: Maker) -> Sequence[str]:
     """Return the collectives to which a strategy applies the option `algorithm`."""
-    kind = making.kind
-    if isinstance(kind, type) and issubclass(kind, Gossip) and not making.takes("algorithm"):
-        return ()
-    return getattr(kind, "collectives", ())
+    found = getattr(making.kind, "collectives", ())
+    has_graph = found == ("gossip",) and is_ours(making.kind) and not making.takes("algorithm")
+    return () if has_graph else found
 
 
 def graph_named(topology: GraphLike | None, replicas: int | None = None, must_join: bool = False) -> Algorithm | None:

@@ -169,8 +169,8 @@ class BoundLearner(LearnerState):
                     f"strategy {type(strategy).__name__}: self.{name} is another array now: expected a change in "
                     f"place, as in self.{name}[...] = new"
                 )
-        if strategy._attributes is not None:
-            strategy._attributes.count_step()
+        if strategy.custom_attributes is not None:
+            strategy.custom_attributes.count_step()
 
     def has_diverged(self, loss: float, updated: bool) -> bool:
         """Return whether a step's loss or gradient was not finite, unless a scale of the loss explains that."""

@@ -10,6 +10,7 @@ A step reports the results of its own pass, and only that one moves running stat
 import math
 from collections.abc import Callable, Mapping, Sequence
 from copy import deepcopy
+from functools import partial
 from hashlib import blake2b
 from typing import Any, NamedTuple, cast
 
@@ -60,7 +61,7 @@ class Descent:
             self.passes.forward_and_backward(self.batches, step, counted)
             self._await_passes()
         lr = schedule(step)  # only now: it may use the loss of these passes, as Polyak's step size does
-        self.passes.tell_loss(counted)
+        self.strategy._between_replicas.take_loss(partial(self.passes.mean_loss, counted))
         if statistics is None:
             exchanged, updated = self.strategy.step(lr)  # waits for the allreduces, and updates
         else:

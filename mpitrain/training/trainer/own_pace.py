@@ -42,11 +42,11 @@ class OwnPace(Passes):
         step, place = divmod(ticket, self.world.size)
         self._batches.stand_in(place)
         self._taken += 1
-        self.strategy._pace = (step + 1 - self._first) / self._taken  # else the data of fast ranks would count more
+        self.strategy.take_pace((step + 1 - self._first) / self._taken)  # else the data of fast ranks would count more
         return step
 
     def forward_and_backward(self, batches: Batches, step: int, counted: Totals) -> None:
-        self.strategy._targets = counted.targets
+        self.strategy.take_targets(counted.targets)
         super().forward_and_backward(batches, step, counted)
 
     def _meet(self) -> Meeting:

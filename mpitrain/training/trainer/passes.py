@@ -31,7 +31,7 @@ from mpitrain.ops.tape.traced import mapped
 from mpitrain.parallel.gradients import GradientAccumulator, UnsummedGradients
 from mpitrain.parallel.mesh import INSIDE, OWN_SAMPLES, Mesh
 from mpitrain.parallel.pipeline import Microbatch
-from mpitrain.parallel.strategies.strategy import Exchanged, Strategy
+from mpitrain.parallel.strategies.strategy import Exchanged, Strategy, robust_mean_of
 from mpitrain.training.batches import Batches, StreamBatches, Totals
 from mpitrain.training.batches.same_data import fingerprint
 from mpitrain.training.checks.coupling_probes import CouplingProbe
@@ -93,7 +93,7 @@ class Passes:
         self.is_undisturbed = False
         self.make_call: type[Call] = Call  # a line search watches what the layers read of it
         self.statistics: GossipedStatistics | None = None
-        if (between := strategy._between_replicas)._mixes_statistics and between.world.size > 1:
+        if (between := strategy._between_replicas).traits.mixes_statistics and between.world.size > 1:
             from mpitrain.training.trainer import gossiped_statistics
 
             if layers := gossiped_statistics.summing_layers(replica.model):
@@ -334,12 +334,11 @@ class Passes:
         self.flops += flops
         self.world.compute(flops=flops)
 
-    def tell_loss(self, counted: Totals) -> None:
-        """Give a strategy that asks for it the replica's mean loss, with the terms of modules. Collective."""
-        if (between := self.strategy._between_replicas)._loss is not None:
-            terms = sum(float(total) for _, total in self.replica.terms.summands)
-            own = float(self.own_sums[0]) / (counted.targets or 1) + terms / (counted.samples or 1)
-            between._loss = own if self.together.size == 1 else float(self.together.allreduce(np.array([own]))[0])
+    def mean_loss(self, counted: Totals) -> float:
+        """Return the replica's mean loss in the last passes, with the terms of modules. Collective for its ranks."""
+        terms = sum(float(total) for _, total in self.replica.terms.summands)
+        own = float(self.own_sums[0]) / (counted.targets or 1) + terms / (counted.samples or 1)
+        return own if self.together.size == 1 else float(self.together.allreduce(np.array([own]))[0])
 
     def summed(self, exchanged: Exchanged) -> Exchanged:
         """Return what the strategy has exchanged, with the sums of all ranks that have parts of the network.
@@ -354,9 +353,9 @@ class Passes:
         loss, score, *answered = map(float, summing.allreduce(np.array([*own, *strategy.asked])))
         if math.isnan(loss):
             self.partition.stage.raise_fault(summing)
-        if between._robust_mean is not None:
+        if (robust_mean := robust_mean_of(strategy)) is not None:
             of_replica = self.together.allreduce(np.array([*map(float, self.own_sums)]))
-            loss, score = map(float, between.world.size * between._robust_mean(of_replica))
+            loss, score = map(float, between.world.size * robust_mean(of_replica))
         exchanged = exchanged._replace(loss_sum=loss, score_sum=score)
         return exchanged._replace(asked=tuple(answered)) if strategy.alike else exchanged
 

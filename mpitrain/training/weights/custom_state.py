@@ -26,7 +26,7 @@ LAYOUT = "layout"
 
 
 def _kept_by(learner: LearnerState) -> list[CustomAttributes]:
-    return [one for one in (learner.update.attributes, learner.strategy._between_replicas._attributes) if one]
+    return [one for one in (learner.update.attributes, learner.strategy._between_replicas.custom_attributes) if one]
 
 
 def sides_within(learner: LearnerState) -> list[str]:
@@ -43,7 +43,7 @@ def _division(learner: LearnerState) -> list[int]:
 def custom_vectors(learner: LearnerState) -> tuple[dict[str, Array], dict[str, Array]]:
     """Return two dicts of custom vectors by key: identical in all replicas, and possibly different. Collective."""
     common, own, masters = dict[str, Array](), dict[str, Array](), learner.strategy.masters
-    has_one_optimiser = learner.strategy.alike or learner.strategy._shares_optimiser
+    has_one_optimiser = learner.strategy.alike or learner.strategy.traits.shares_optimiser
     for kept in _kept_by(learner):
         vectors = kept.vectors()
         said = different_texts(learner.world, json.dumps({path: one.dtype.name for path, one in vectors.items()}))

@@ -24,7 +24,7 @@ from mpitrain.nn.marks import marks_of
 from mpitrain.parallel.copies import Copies, Sharing, misaligned
 from mpitrain.parallel.mesh import OWN_SAMPLES, Mesh
 from mpitrain.parallel.strategies.sharded import gather_range
-from mpitrain.parallel.strategies.strategy import Strategy
+from mpitrain.parallel.strategies.strategy import Strategy, robust_mean_of
 from mpitrain.training.batches import Batches
 from mpitrain.training.description.run import Description
 from mpitrain.training.replica import Replica
@@ -167,7 +167,9 @@ class LearnerState:
 
     def unify_copies(self, after_step: bool = False) -> None:
         """Give the copies of each parameter the values of the first, unless equal gradients keep them equal."""
-        if self._drifting is not None and (self._unifies_always or self.strategy._has_mixed or not after_step):
+        if self._drifting is not None and (
+            self._unifies_always or self.strategy._between_replicas.has_exchanged or not after_step
+        ):
             self._drifting.unify(self.strategy.masters)
             self.strategy.publish()
 
@@ -187,7 +189,7 @@ class LearnerState:
     def mean_statistics(self) -> Array:
         """Average the ranks' running statistics, robustly if the strategy does. Equal values keep their bits."""
         buffers, xp = self.own_statistics().copy(), self.device.xp
-        robust_mean = self.strategy._between_replicas._robust_mean
+        robust_mean = robust_mean_of(self.strategy)
         trusted = OWN_SAMPLES if robust_mean is None else OWN_SAMPLES[1:]
         for sides, weight in ((("sequence", "space"), 1.0), (trusted, self.passes.weight())):
             if (ranks := self.mesh[sides]).size > 1 and buffers.size:

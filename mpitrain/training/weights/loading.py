@@ -28,6 +28,7 @@ from mpitrain.training.store.checkpoint import (
     vector_of,
 )
 from mpitrain.training.store.saved_state import EACH, SavedArray, SavedState
+from mpitrain.training.upgrade.strategies import keep_rule_of_run
 from mpitrain.training.weights.custom_state import (
     ATTRIBUTES,
     custom_vectors,
@@ -69,7 +70,7 @@ def load_learner(learner: LearnerState, saved: SavedState, done: int, with_const
     if with_constants:  # else it is a trial, which takes no step
         load_custom_state(learner, saved)
         common, own = custom_vectors(learner)
-    strategy._between_replicas._take_rule_of({vector_of(key) for key in saved.keys})
+    keep_rule_of_run(strategy._between_replicas, {vector_of(key) for key in saved.keys})
     own |= strategy.own_state()
     kept, private = common | strategy.state() | own, private_names({*strategy.state(), *own})
     changed = _changed_maker(learner, saved, {name: kept[name] for name in private}, run)
@@ -135,7 +136,7 @@ def _is_copy(learner: LearnerState, vector: np.ndarray) -> bool:
 
 def _saved_buffers(learner: LearnerState, saved: SavedState) -> list[SavedArray]:
     """Return the saved rows of each buffer of the whole model. Raise `UsageError` if one does not fit."""
-    every, is_robust = [], learner.strategy._between_replicas._robust_mean is not None
+    every, is_robust = [], learner.strategy._between_replicas.traits.is_robust
     for name, shape, _ in learner.partition.whole.buffers:
         found = saved.find(f"{STATISTICS}/{name}")
         goes_on_robustly = is_robust and found is not None and found.shape[:1] == (learner.world.size,)

@@ -127,7 +127,7 @@ def maker_of(strategy: Strategy) -> dict[str, str]:
     """Return the names of the strategy, its compressor and its graph, which determine the meaning of its state."""
     compressor = getattr(strategy.feedback or strategy, "compressor", None)
     kind = "" if compressor is None else type(getattr(compressor, "inner", compressor)).__name__
-    return {"strategy": type(strategy).__name__, "compressor": kind, "graph": strategy._graph}
+    return {"strategy": type(strategy).__name__, "compressor": kind, "graph": strategy.graph_name}
 
 
 def private_names(names: Iterable[str]) -> set[str]:
@@ -159,7 +159,7 @@ def _statistics(learner: LearnerState, may_differ: bool) -> dict[str, Any]:
                 rows[name] = part.reshape(-1, *own[name].shape).copy()
     rows |= {name: mark[np.newaxis] for name, mark in marks_of(learner.model).items()}
     state = {f"{STATISTICS}/{name}": array for name, array in rows.items()}
-    if may_differ and learner.strategy._between_replicas._robust_mean is not None:
+    if may_differ and learner.strategy._between_replicas.traits.is_robust:
         state |= {
             f"{ROBUST}/{name}": row[np.newaxis] for name, row in _whole(learner, learner.mean_statistics()).items()
         }
@@ -196,7 +196,7 @@ def name_of_division(learner: LearnerState) -> str:
     """Return a name for the exact elements in this rank's master weights. It starts with their first parameter."""
     strategy, slots = learner.strategy, learner.partition.layout.slots
     shard = "" if strategy.part is None else f"{strategy.world.rank} of {strategy.world.size} "
-    checksum = zlib.crc32(repr(([one[:3] for one in slots], strategy._divided)).encode())
+    checksum = zlib.crc32(repr(([one[:3] for one in slots], strategy.divided_ranges)).encode())
     return f"{slots[0].name} with shard {shard}{name_of_place(learner)} {checksum:08x}"
 
 
@@ -231,7 +231,11 @@ def _shares(learner: LearnerState, own: Array, portion: int, portions: int) -> I
     layout, strategy = learner.partition.layout, learner.strategy
     spans, number, count = [slice(0, layout.count)], portion, portions
     if strategy.part is not None:
-        spans, number, count = [*strategy._divided], strategy.world.rank * count + number, strategy.world.size * count
+        spans, number, count = (
+            [*strategy.divided_ranges],
+            strategy.world.rank * count + number,
+            strategy.world.size * count,
+        )
     held = dict(pieces(own, layout, strategy.part))
     if count == 1 or not spans:
         yield from held.items()

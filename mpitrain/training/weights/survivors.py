@@ -21,6 +21,7 @@ from mpitrain.engines.agreement import rows
 from mpitrain.errors import Deadlock
 from mpitrain.parallel.mesh import Mesh
 from mpitrain.parallel.strategies.catalogue import COMPRESSED, STRATEGIES
+from mpitrain.parallel.strategies.mixing import mixing_of
 from mpitrain.parallel.strategies.own_models import OwnModels
 from mpitrain.parallel.strategies.strategy import Strategy
 from mpitrain.training.replica import Replica
@@ -72,9 +73,9 @@ def _why_it_stops(job: "Job", mesh: Mesh, strategy: Strategy, has_own_step: bool
     name, kinds = _name_of(strategy), {fault.kind for fault in job.silence.faults}
     if kinds.isdisjoint(getattr(strategy, "outlives", ())):
         return _cannot_outlive(strategy, kinds)
-    if job.silence.lost_share(ever=True) > (most := getattr(strategy, "_most_lost", 1.0)):
+    if job.silence.lost_share(ever=True) > (most := strategy.traits.most_lost):
         return f"the strategy {name} is unstable if more than {100 * most:g} % of the messages are lost; use gossip"
-    if getattr(strategy, "average", 0):
+    if (mixing := mixing_of(strategy)) is not None and mixing.average:
         return f"{name}(average=...) takes the mean of all ranks, which needs every message; omit average"
     if mesh.sides["data"] < mesh.world.size:
         return f"{name} goes on after faults only with one rank for each replica"
@@ -160,7 +161,7 @@ class Survivors:
         changes = silence.known_changes()
         if changes > self._changes and done >= silence.agreed_steps.setdefault(changes, done + NOTICE):
             self._changes = changes
-            self._strategy._forget_neighbours()
+            self._strategy.forget_neighbours()
             if self._rank.in_void_step:
                 self._set_aside()
         if self._rank.may_return:
@@ -205,15 +206,17 @@ class Survivors:
         """Raise `Deadlock` if the faults have cut the strategy's graph for ever, so that the models cannot agree."""
         from mpitrain.engines.virtual.lossy_gossip import weights_of_rounds
 
-        job, members, graph = self._job, self._members, getattr(self._strategy, "graph", None)
+        job = self._job
+        members = self._members
         back = [job.silence.back_at(member) for member in members]
         living = {rank for rank, member in enumerate(members) if job.ranks[member].retired is None or back[rank] < inf}
         if not living:
             raise Deadlock(ALL_CRASHED)
-        if graph is None:
+        if (mixing := mixing_of(self._strategy)) is None:
             return
+        graph = mixing.graph
         rounds = weights_of_rounds(graph, len(members))
-        pushes = getattr(self._strategy, "pushes", False)  # where a graph is directed, its weights vanish during a cut
+        pushes = mixing.pushes  # where a graph is directed, its weights vanish during a cut
         can_heal = all(one.means and (not pushes or one.heard == one.sent) for one in rounds)
 
         def is_open(source: int, target: int) -> bool:
@@ -243,7 +246,7 @@ class Survivors:
         if RETURNED in fates:
             ranks["returned_ranks"] = np.flatnonzero(fates == RETURNED).tolist()
         drift = None
-        if (sums := getattr(strategy, "running_sums", None)) is not None:
+        if (mixing := mixing_of(strategy)) is not None and (sums := mixing.running_sums) is not None:
             moved = sums.moved[len(sums.moved) - len(strategy.masters) :].copy()
             if (of_both := getattr(strategy, "sums_of_both", None)) is not None:
                 moved += of_both.moved[: len(moved)]

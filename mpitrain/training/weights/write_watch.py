@@ -95,7 +95,7 @@ class WriteWatch:
         are_stored = strategy.masters is strategy.values
         if isinstance(strategy, SharedWeights):
             are_stored = strategy.copy is None
-        self._keeps_writes = strategy._between_replicas._keeps_writes
+        self._keeps_writes = strategy._between_replicas.traits.keeps_writes
         self._sees_writes = not (are_stored and self._keeps_writes)
         self._watches_values = self._sees_writes and has_vector and not self.lends
         self._meets = is_shared and self._sees_writes

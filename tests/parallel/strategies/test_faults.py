@@ -103,7 +103,9 @@ def test_own_scores_are_those_of_the_living():
 
 @pytest.mark.thorough
 def test_the_corrections_of_the_living_add_up_to_0_again():
-    outcome = trained("gossip(graph=ring)", [CRASH], lambda one: one.strategy.drift, steps=30, non_iid="classes(2)")
+    outcome = trained(
+        "gossip(graph=ring)", [CRASH], lambda one: one.strategy.drift.vector, steps=30, non_iid="classes(2)"
+    )
     drifts = np.array([drift for _, drift in outcome.results[1:]])
     assert np.linalg.norm(drifts.sum(axis=0)) < 1e-3 * np.linalg.norm(drifts[0])
 

@@ -190,7 +190,9 @@ def test_a_crashed_rank_learns_nothing_and_evaluations_change_nothing(strategy):
 
 @pytest.mark.thorough
 def test_the_corrections_add_up_to_0_after_the_return():
-    seen, _ = trained("gossip(graph=ring)", 5, [away(1, 10, 20)], 50, lambda one, _: one.strategy.drift.copy(), lr=0.1)
+    seen, _ = trained(
+        "gossip(graph=ring)", 5, [away(1, 10, 20)], 50, lambda one, _: one.strategy.drift.vector.copy(), lr=0.1
+    )
     drifts = np.array(seen)[:, -1]
     assert np.linalg.norm(drifts.sum(axis=0)) < 1e-3 * np.linalg.norm(drifts[1])
 

@@ -110,7 +110,7 @@ def test_the_first_word_may_be_the_collective(words, topology, expected):
 
 
 def test_the_word_gossip_means_the_graph_of_the_strategy():
-    from mpitrain.parallel.strategies.corrected_gossip import CorrectedGossip
+    from mpitrain.parallel.strategies.gossip import CorrectedGossip
 
     assert inspect.signature(CorrectedGossip).parameters["graph"].default == ONE_PARTNER
 
