@@ -73,7 +73,7 @@ def count(trainer: Any, gpus: Any) -> dict[str, float]:
     waits = sum(name == "host waits" for name, _ in itertools.groupby(names))
     return {
         "launches": sum(name != "host waits" for name in names),
-        "waits": waits - getattr(trainer, "_is_ahead", False),  # one is for an earlier step
+        "waits": waits - getattr(trainer, "is_ahead", False),  # one is for an earlier step
         "aligned": 100 * aligned / operations if operations else 100,
         "memory": sum(pool.total_bytes() for pool in pools) / 1e9,
     }

@@ -78,7 +78,7 @@ class GradientAccumulator:
         """The units that wait have all gradients of this replica."""
         units, self._waiting = self._waiting, []
         self.partition.sum_gradients(units, self.strategy.gradients)
-        self.strategy._finished_units(units)
+        self.strategy.finished_units(units)
 
 
 class UnsummedGradients(GradientAccumulator):

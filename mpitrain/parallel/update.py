@@ -340,8 +340,12 @@ class Update:
     @property
     def is_one_kernel(self) -> bool:
         """Whether this step's `move` only calls compiled kernels that treat each element alone; see `OnePass`."""
-        has_idle = self.idle is not None and (self.idle.now or self.idle.counts[:-1].any())
-        return type(self.plain) in (SGD, Adam, AdamW, Lion, Adagrad) and not has_idle
+        return type(self.plain) in (SGD, Adam, AdamW, Lion, Adagrad) and not self.has_had_idle
+
+    @property
+    def has_had_idle(self) -> bool:
+        """Whether any parameter is without a gradient in this step, or was in an earlier one."""
+        return self.idle is not None and bool(self.idle.now or self.idle.counts[:-1].any())
 
     def counters(self) -> list[np.ndarray]:
         """Return the arrays of the host that `move` changes, if the values are on a device."""

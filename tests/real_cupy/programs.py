@@ -310,17 +310,17 @@ def in_fit(options):
     """What one step in the midst of `fit` gives the GPU, in order; and how many steps the host is ahead."""
     from mpitrain.training.trainer.steps_ahead import StepsAhead
 
-    trainer, read, seen = trainer_of(f"--steps 12 --epochs 1 {options}"), StepsAhead._read, []
+    trainer, read, seen = trainer_of(f"--steps 12 --epochs 1 {options}"), StepsAhead.results, []
 
-    def note(self, trainer):
-        done = read(self, trainer)
-        if trainer.done == 7:
+    def note(self, step):
+        done = read(self, step)
+        if step.number == 6:
             names = [what.partition(" by ")[0] for what, _ in GPUS.log if not what.startswith("waits for")]
             seen.extend([[" ".join(name.split()[:2]) for name in names], len(self.launched)])
         GPUS.log.clear()
         return done
 
-    StepsAhead._read = note
+    StepsAhead.results = note
     with tempfile.TemporaryDirectory() as folder:
         mpitrain.fit(trainer, path_of_rank_0(WORLD, folder), progress="none")
     say(seen)
@@ -334,7 +334,7 @@ def omitted_wait(which):
 
     graphs.LARGE, feed.SHARE = 1, 0
     faults = {
-        "results": (steps_ahead.StepsAhead, "_read", "one.ended.synchronize()", "pass"),
+        "results": (steps_ahead.StepsAhead, "results", "one.ended.synchronize()", "pass"),
         "batch": (
             graphs.Uploads,
             "send",

@@ -21,7 +21,7 @@ from mpitrain.parallel import SHARDED, SharedWeights
 from mpitrain.parallel import update as updates
 from mpitrain.parallel.footprint import state_numbers
 from mpitrain.testing import assert_equals_serial
-from mpitrain.training.trainer.descent import _checksum
+from mpitrain.training.trainer.line_search import _checksum
 from mpitrain.training.trainer.state import load_state, state_of
 
 INPUTS = np.random.default_rng(0).standard_normal((23, 3))

@@ -66,8 +66,8 @@ def overflows_again_and_again(monkeypatch):
 @pytest.fixture
 def ahead(monkeypatch):
     """For each step that is read late: the number of later ones that were launched by then."""
-    found, read = [], StepsAhead._read
-    monkeypatch.setattr(StepsAhead, "_read", lambda self, t: found.append(len(self.launched) - 1) or read(self, t))
+    found, read = [], StepsAhead.results
+    monkeypatch.setattr(StepsAhead, "results", lambda self, t: found.append(len(self.launched) - 1) or read(self, t))
     return found
 
 

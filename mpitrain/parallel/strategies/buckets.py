@@ -8,7 +8,7 @@ along with the first bucket:
 """
 
 from bisect import bisect_right
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from itertools import pairwise
 from typing import Any, NamedTuple
@@ -146,7 +146,7 @@ class BucketedStrategy(Strategy):
         self._under_way: list[Work] = []
         self._header_work: Work | None = None
         self.overlapped = 0.0
-        self._in_header = NOTHING
+        self.in_header = NOTHING
 
     def _plans_for(self, messages: Sequence[Array], algorithm: str, dtype: np.dtype) -> list[Any]:
         """Plan each bucket's allreduce (a reduce-scatter, if sharded). Two at a time have a buffer of a wider type."""
@@ -169,18 +169,20 @@ class BucketedStrategy(Strategy):
         return "\n".join(lines)
 
     def scored(self, loss_sum: Any, score_sum: Any) -> None:
-        """What the header carries is known."""
+        """Fill the header, and begin the exchange."""
         self.header[0], self.header[1] = loss_sum, score_sum
-        self._write_asked()
-        self._start_header()
+        self.write_asked()
+        self.start_header()
 
-    def _write_asked(self) -> None:
-        if self.asked != self._in_header:  # on a device each number costs a launch
+    def write_asked(self) -> None:
+        """Write into the header what this rank has `asked`, unless that is there: `in_header`."""
+        if self.asked != self.in_header:  # on a device each number costs a launch
             for place, number in enumerate(self.asked, 2):
                 self.header[place] = number
-            self._in_header = self.asked
+            self.in_header = self.asked
 
-    def _start_header(self) -> None:
+    def start_header(self) -> None:
+        """Begin the exchange of a step, whose header is complete."""
         self._under_way = []
         self._header_work = None if self._header_plan is None or self._is_alone else self._header_plan.start()
 
@@ -198,23 +200,26 @@ class BucketedStrategy(Strategy):
             self._under_way.append(allreduce.start())
         self.overlapped += self.world.now() - entered
 
-    def _finished_units(self, units: Sequence[str]) -> None:
+    def finished_units(self, units: Collection[str]) -> None:
         """Pass over the units that complete no bucket, if a whole backward is done. A subclass may want all."""
-        if len(units) == len(self.layout.units) and type(self).finished is BucketedStrategy.finished:
-            units = [bucket.last_unit for bucket in self.buckets]
-        super()._finished_units(units)
+        if len(units) < len(self.layout.units) or type(self).finished is not BucketedStrategy.finished:
+            super().finished_units(units)
+        elif self._solo is not None and not self._solo.progress.observers:
+            self._under_way = [SUMMED] * len(self.buckets)
+        else:
+            super().finished_units([bucket.last_unit for bucket in self.buckets])
 
     def finish(self) -> Exchanged:
         """Wait for the allreduces of all buckets. Then `gradients` are those of the global batch."""
         arrived = self.world.now()
-        self._await_sums()
+        self.await_sums()
         sums = to_host(self.header[: 2 + len(NOTHING)])  # on a device this waits for all before it
         loss_sum, score_sum, *asked = sums.tolist()
-        self._in_header = tuple(asked)
+        self.in_header = tuple(asked)
         overlapped, self.overlapped = self.overlapped, 0.0
-        return Exchanged(loss_sum, score_sum, overlapped, arrived, self.world.now(), self._in_header)
+        return Exchanged(loss_sum, score_sum, overlapped, arrived, self.world.now(), self.in_header)
 
-    def _await_sums(self) -> None:
+    def await_sums(self) -> None:
         """Wait for the allreduces. On a device, its stream waits; the host only as far as it moves their data."""
         if len(self._under_way) < len(self.buckets):
             unit = self.buckets[len(self._under_way)].last_unit

@@ -64,9 +64,5 @@ class DataParallel(BucketedStrategy):
         exchanged = self._sum_gradients()
         return exchanged, math.isfinite(exchanged.loss_sum) and self.update.apply(self.gradients, lr)
 
-    def _step_alone(self, loss_sum: float, score_sum: float, lr: float) -> tuple[Exchanged, bool]:
-        """Do what `scored`, `finished` and `step` do on one CPU whose collectives nobody observes."""
-        header, now = self.header, self.world.now()
-        header[0], header[1] = loss_sum, score_sum  # rounded as on several ranks
-        exchanged = Exchanged(header.item(0), header.item(1), 0.0, now, now, self.asked)
-        return exchanged, math.isfinite(exchanged.loss_sum) and self.update.apply(self.gradients, lr)
+    def recordable(self) -> BucketedStrategy | None:
+        return self if type(self) is DataParallel else None

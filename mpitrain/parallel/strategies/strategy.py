@@ -13,9 +13,9 @@ with one of the short files beside this one.
 """
 
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
-from typing import Any, ClassVar, NamedTuple
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 import numpy as np
 
@@ -34,6 +34,9 @@ from mpitrain.parallel.traffic import CountedWorld, Traffic
 from mpitrain.parallel.undeclared_state import CustomAttributes, Holder
 from mpitrain.parallel.update import Update
 from mpitrain.world import Plan, World
+
+if TYPE_CHECKING:
+    from mpitrain.parallel.strategies.buckets import BucketedStrategy
 
 NOTHING: tuple[float, ...] = (0.0, 0.0, 0.0)
 """What a rank asks for that asks for nothing; see `Strategy.asked`."""
@@ -276,10 +279,24 @@ class Strategy(NativeArguments):
     def begin(self, step: int) -> None:
         """Prepare for the step with the number `step`, from 0. Called before any layer computes."""
 
-    def _finished_units(self, units: Sequence[str]) -> None:
+    @property
+    def hears_each_unit(self) -> bool:
+        """Whether `finished` should be called while the backward runs, and not only after it."""
+        return type(self).finished is not Strategy.finished or self.world.engine != "shared"
+
+    def passed(self, loss_sum: Any, score_sum: Any) -> None:
+        """Call `scored`, and `finished` for all units, after a whole backward."""
+        self.scored(loss_sum, score_sum)
+        self.finished_units(self.layout.units)
+
+    def finished_units(self, units: Collection[str]) -> None:
         """Call `finished` for several units whose gradients were complete at the same time."""
         for unit in units:
             self.finished(unit)
+
+    def recordable(self) -> "BucketedStrategy | None":
+        """Return the sums of buckets, if a step only waits for these and applies the update. A graph can hold that."""
+        return None
 
     def scored(self, loss_sum: Any, score_sum: Any) -> None:
         """Take this rank's totals, after the forward. By default they are stored in `self.sums`.

@@ -183,8 +183,7 @@ class StrategyExchange:
 
     def _step(self, loss_sum: float) -> None:
         with self.traffic:
-            self.strategy.scored(loss_sum, 0.0)
-            self.strategy._finished_units(list(self.vectors.layout.units))
+            self.strategy.passed(loss_sum, 0.0)
             self.exchanged: Exchanged = self.strategy.step(self.rate)[0]
 
     def _publish(self) -> None:

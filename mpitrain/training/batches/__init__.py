@@ -7,7 +7,7 @@ Data in memory are not prefetched: taking them when they are needed is cheaper t
 import math
 import pickle
 import zlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from typing import Any, NamedTuple, cast
@@ -184,8 +184,9 @@ class Batches:
     """
 
     counts_whole_fields = False
+    has_common_order = True  # all replicas take their shares of numbered global batches
     reshuffles = True  # else all epochs have the order of the first
-    tickets: Mapping[int, int] = {}  # of a member of a joined run: which batch of the common order a step takes
+    _chosen: Mapping[int, int] = {}  # the numbers of the batches that `choose` has given to steps
     deal: tuple[int, ...] = ()  # if replicas have their own samples: the number of replicas, and a checksum
     common_name = ""  # of the run's data, if the ranks' samples may have different names
     replica_weights: np.ndarray | None = None  # with a mean of 1, if such replicas count by their samples
@@ -240,10 +241,10 @@ class Batches:
         self._last: tuple[Any, Dealt] = (None, Dealt(np.empty(0, np.int64), ()))  # what was asked for last
         self._named_rows: np.ndarray | None = None  # of the step that has begun; see `count_named_rows`
         self._held_out_rows: np.ndarray | None = None  # the same of the held-out samples
-        self._runs_program = isinstance(samples, DatasetSamples) or not is_ours(type(samples))
+        self.runs_program = isinstance(samples, DatasetSamples) or not is_ours(type(samples))
         self._ahead: Prefetch | None = None
         if getattr(samples, "streamed", False):
-            clock = None if self._runs_program else world.now  # a program has asked for the thread
+            clock = None if self.runs_program else world.now  # a program has asked for the thread
             self._ahead = Prefetch(world.background, self._read, self.last * microbatches, clock, world.size)
 
     @property
@@ -379,7 +380,19 @@ class Batches:
 
     def _place_of(self, step: int) -> tuple[int, int]:
         """Return the epoch whose order a step follows, and the number of its batch in that order."""
-        return divmod(self.tickets.get(step, step), self.steps_an_epoch)
+        return divmod(self._chosen.get(step, step), self.steps_an_epoch)
+
+    def choose(self, step: int, numbers: Sequence[int]) -> None:
+        """Let a `step` and the next ones take the batches that the steps with these `numbers` would have."""
+        if not (numbers or self._chosen):
+            return
+        if numbers and (not self.has_common_order or min(numbers) < 0):
+            raise UsageError(f"batches={list(numbers)}: expected numbers from 0, and samples that all replicas share")
+        chosen = dict(enumerate(numbers, step))
+        if self._chosen.get(step, step) != chosen.get(step, step):  # it may have been read ahead
+            self.close()
+            self._last = None, self._last[1]
+        self._chosen = chosen
 
     def stand_in(self, place: int) -> None:
         """Train on the share of `place` from now on. Stop prefetching, since the next place is unknown."""
@@ -499,14 +512,6 @@ class Batches:
         step, number = divmod(place, self.microbatches)
         return self._read_samples(self.dealt(step, number).samples, step)
 
-    def take_only(self, step: int, places: range) -> tuple[np.ndarray, Batch]:
-        """Begin a step of one `fixed` microbatch, at these `places` of the global batch. Return its samples, and it."""
-        own, now = self._samples_at(step, places), self.mesh.world.now
-        began = now()
-        batch = self._read_samples(own, step) if self._ahead is None and not self._put_back else self._take(step, 0)
-        self._taken, self.waits = {(step, 0): batch}, [(began, now())]
-        return own, batch
-
     def _read_samples(self, own: np.ndarray, step: int) -> Batch:
         samples, epoch = self._source, self._place_of(step)[0]
         drawn = hasattr(type(samples), "batch_of_epoch")  # such as masked words, which are new in each epoch
@@ -543,7 +548,7 @@ class PartBatches(Batches):
         super().__init__(*arguments, **options)
         self._trims = False  # a pipeline cannot trim, and padding changes how sums are cut
         self._has_read = False
-        if self._runs_program and self._ahead is not None:
+        if self.runs_program and self._ahead is not None:
             self._ahead.read = self._read_unless_random
 
     def _read_held_out(self, part: slice) -> Any:
@@ -557,7 +562,7 @@ class PartBatches(Batches):
             return batch if global_states() == before else None
 
     def _take(self, step: int, number: int) -> Batch:
-        if not self._runs_program:
+        if not self.runs_program:
             return super()._take(step, number)
         place = step * self.microbatches + number
         if self._ahead is not None:
@@ -603,6 +608,8 @@ def sum_of_parts(world: World, own: Mapping[int, Any], parts: int, width: int) -
 
 class StreamBatches(Batches):
     """The batches of a `Stream`: nothing is dealt, since each rank reads a local batch. `global_batch` is 0."""
+
+    has_common_order = False
 
     def __init__(self, *arguments: Any, **options: Any):
         super().__init__(*arguments, **options)

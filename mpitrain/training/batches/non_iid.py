@@ -33,6 +33,8 @@ class NonIIDBatches(Batches):
     The replicas count equally, unless they count `by_samples`.
     """
 
+    has_common_order = False
+
     def __init__(self, *arguments: Any, non_iid: str, by_samples: bool, **options: Any):
         super().__init__(*arguments, **options)
         self._replicas, replica = self.mesh.sides["data"], self.mesh.at["data"]

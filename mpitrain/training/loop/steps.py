@@ -284,10 +284,10 @@ class TrainingLoop(Run):
             asked = self._train_step(until := self._next_stop(end_of_epoch))
             while trainer.pace is not None and not self._last_done.met:  # at its own pace, until all ranks meet
                 asked = self._train_step(until)
-            while (asked.to_save or asked.to_end) and trainer._is_ahead:  # the GPU's steps must all be counted first
+            while (asked.to_save or asked.to_end) and trainer.is_ahead:  # the GPU's steps must all be counted first
                 asked = Asked(*map(add, asked, self._train_step(until=0)))
 
-            saves = self._life.hear(asked, steps_ahead=trainer._is_ahead)
+            saves = self._life.hear(asked, steps_ahead=trainer.is_ahead)
             if asked.to_end:
                 self._hooks.agree()  # whether a callback has asked for it, or a signal
             is_signalled = bool(asked.to_end) and self.stopped is None
@@ -467,7 +467,7 @@ class TrainingLoop(Run):
             elif self._profile is not None:
                 done = self._next_step(self._ask())
             else:
-                done = trainer._step_ahead(self._ask, until) or trainer.step(self._ask())
+                done = trainer.step_ahead(self._ask, until)
         except Diverged as error:
             raise self._life.with_last_checkpoint(error) from None
         self._carried.after_step()

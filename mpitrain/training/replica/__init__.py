@@ -291,14 +291,14 @@ class Replica:
                 annotate(layer, stored=stored)
             layers[id(layer)] = layer
         annotate(whole, scaling=scaling)
-        self._addresses, self._layers = frozenset(layers), list(layers.values())
+        self._addresses, self.layers = frozenset(layers), list(layers.values())
         self._containers = [(path, one, [*one.children().values()]) for path, one in descendants(whole)]
         self._containers = [one for one in self._containers if one[2]]
         self.remember()
 
     def remember(self, holders: Iterable[Layer] = ()) -> None:
         """Record the layers' current arrays as this replica's bindings. `rebound` checks only the layers `holders`."""
-        self._bindings = [LayerBinding.of(layer) for layer in self._layers]
+        self._bindings = [LayerBinding.of(layer) for layer in self.layers]
         self._learning = [bound for bound in self._bindings if bound.gradients]
         shown = {id(layer): values for layer, values in self.shown}
         self._holders = [(layer, layer.values, shown.get(id(layer), layer.values)) for layer in holders]
@@ -335,7 +335,7 @@ class Replica:
     @contextmanager
     def resumed(self) -> Iterator[None]:
         """Bind the layers to this replica's arrays in a `with` block, and restore their earlier bindings afterwards."""
-        bindings = [LayerBinding.of(layer) for layer in self._layers]
+        bindings = [LayerBinding.of(layer) for layer in self.layers]
         self.resume()
         try:
             yield

@@ -195,9 +195,9 @@ class BaseTrainer(FixedArguments, ABC):
             self._settle_writes()
             yield
         finally:
-            if self._is_ahead and self.world.size == 1:  # several ranks cannot go on after an error
+            if self.is_ahead and self.world.size == 1:  # several ranks cannot go on after an error
                 with suppress(Exception):
-                    self._whole.catch_up(self)
+                    self._catch_up()
             self._is_left_to_program, self._is_fitting, self._was_fitted = was_left, False, True
             if was_left:  # after an error, other ranks may not come here
                 self._watch_writes(meets=sys.exception() is None)
@@ -217,8 +217,6 @@ class BaseTrainer(FixedArguments, ABC):
             name for one in learners for name in (one.frozen if one.learns else one.layout.parameters)
         )
         vars(self).pop("description", None)
-        self._whole: Any = None  # a `ReplayedSteps` or `StepsAhead`, after a first plain step
-        self._may_take_whole_steps = True
         for one in learners:
             schema = schema_of_data(schema_in(one.samples), one.form)
             one.writes.hold(one.model, schema, one.statistics_differ, one.attributes)
@@ -230,12 +228,12 @@ class BaseTrainer(FixedArguments, ABC):
     def step(self, asked: tuple[float, ...] = NOTHING) -> StepDone:
         """Train on one global batch. The sums of the numbers that the ranks have `asked` come with the result."""
 
-    def _step_ahead(self, ask: Callable[[], tuple[float, ...]], until: int) -> StepDone | None:
-        """Do as `step`, and launch later steps before the step `until`, from 0. `ask` is called for each.
+    def step_ahead(self, ask: Callable[[], tuple[float, ...]], until: int) -> StepDone:
+        """Do as `step`, and let a device begin the steps before `until`, from 0. `ask` is called for each."""
+        return self.step(ask())
 
-        Return None, with nothing done, unless a device can take this step that way.
-        """
-        return None if self._whole is None or self.device.on_host else self._whole.step(self, ask, until)
+    def _catch_up(self) -> None:
+        """Count the steps that a device has taken, after an error or an interrupt has ended the loop of one rank."""
 
     @property
     def _runs_program(self) -> bool:
@@ -252,9 +250,9 @@ class BaseTrainer(FixedArguments, ABC):
         return callable(self._main.rate) or "lr" in vars(self)
 
     @property
-    def _is_ahead(self) -> bool:
+    def is_ahead(self) -> bool:
         """Whether a device has got steps that are not `done` yet."""
-        return self._whole is not None and bool(self._whole.launched)
+        return False
 
     @abstractmethod
     def evaluate(self) -> Evaluation:

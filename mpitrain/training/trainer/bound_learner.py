@@ -17,15 +17,17 @@ from mpitrain.parallel.mesh import OWN_PARAMETERS
 from mpitrain.parallel.strategies.data_parallel import DataParallel
 from mpitrain.parallel.strategies.maker import Maker
 from mpitrain.parallel.traffic import Traffic
+from mpitrain.training.batches import StreamBatches
 from mpitrain.training.checks.diagnosis import largest_magnitude, squared_norm
 from mpitrain.training.checks.same_model import check_one_model
 from mpitrain.training.description.run import Description
 from mpitrain.training.description.words import OF_THE_EXCHANGE
 from mpitrain.training.trainer.assembly import assemble, task_for
 from mpitrain.training.trainer.cleanup import Resources
-from mpitrain.training.trainer.descent import Descent, LineSearch
+from mpitrain.training.trainer.executor import Executor
 from mpitrain.training.trainer.ingredients import Ingredients
 from mpitrain.training.trainer.passes import Passes
+from mpitrain.training.trainer.replayed_steps import ReplayedSteps
 from mpitrain.training.trainer.unused import UnusedParameters
 from mpitrain.training.weights.initial import start_of
 from mpitrain.training.weights.layer_state import LayerAttributes
@@ -40,14 +42,13 @@ class BoundLearner(LearnerState):
 
     Attributes:
         given: The ingredients, without the samples and the initial weights, which may be large.
-        descent: Takes its steps, with the passes and the strategy.
+        executor: Does the parts of its steps, unless a faster one takes them.
         shown: Some numbers by which the samples are known.
         traffic: The bytes that its strategy has sent in the steps of this process.
     """
 
     passes: Passes
     between_jobs: Maker | None = None  # in a joined run: the strategy by which its jobs meet
-    schedule_at: int | None = None  # in a joined run: the step of the schedule, which follows the samples of all
 
     def __init__(self, world: World, run: Description, given: Ingredients):
         self.world, self.resources = world, Resources()
@@ -126,7 +127,11 @@ class BoundLearner(LearnerState):
         self.replica.slab = self.batches.slab
         if task._loss.sees_whole_batch:
             self.batches.keep_padding()
-        self.descent = (LineSearch if self.update.repeats_passes else Descent)(self.passes, self.batches, self.unused)
+        self.executor = Executor(self.passes, self.batches, self.unused)
+        if self.update.repeats_passes:
+            from mpitrain.training.trainer.line_search import LineSearch
+
+            self.executor = LineSearch(self.passes, self.batches, self.unused)
         self.task = task_for(task, samples).per_number(self.batches.numbers_in_prediction)
         self.global_batch, self.steps_an_epoch = self.batches.global_batch, self.batches.steps_an_epoch
         described = all(hasattr(samples, name) for name in ("kind", "shape", "classes"))
@@ -136,10 +141,20 @@ class BoundLearner(LearnerState):
         if self.passes.replay is not None:
             self.passes.replay.forget()
 
+    def faster_executor(self) -> Executor | None:
+        """Return an executor that takes ordinary steps with less work of Python, if one suits this learner."""
+        parts = self.passes, self.batches, self.unused
+        if self.update.repeats_passes or isinstance(self.batches, StreamBatches):
+            return None
+        if self.device.on_host:
+            return ReplayedSteps(*parts, self.writes.is_passive) if ReplayedSteps.suits(*parts[:2]) else None
+        from mpitrain.training.trainer.steps_ahead import StepsAhead
+
+        return StepsAhead(*parts) if StepsAhead.suits(self.passes) else None
+
     def lr(self, step: int) -> float:
         """Return the learning rate of a `step`, from 0. A program's function may count its calls: ask once a step."""
         lr, steps, options = self.rate, self.batches.steps, self.options
-        step = step if self.schedule_at is None else self.schedule_at
         if callable(lr):
             return lr(step, steps)
         warmup = min(options.warmup_steps or 0, steps // 2)
@@ -148,7 +163,6 @@ class BoundLearner(LearnerState):
 
     def check_schedule(self, step: int) -> None:
         """Raise `UsageError` for a `step`, from 0, after the end of a schedule that has fallen to its last rate."""
-        step = step if self.schedule_at is None else self.schedule_at
         if self.options.schedule not in (None, "constant", "step") and step >= self.batches.steps:
             length = named("schedule_steps") if self.options.schedule_steps else worded("--epochs", "epochs")
             raise UsageError(
@@ -156,6 +170,12 @@ class BoundLearner(LearnerState):
                 f"enough {length} for all steps; give the trainer more",
                 agreed=not self.passes.has_own_pace,
             )
+
+    def after_update(self) -> None:
+        """Give copies of parameters equal values, and the replicas their mean statistics if the strategy wants that."""
+        self.unify_copies(after_step=True)
+        if self.executor.between.wants_mean_statistics and self.statistics_differ:
+            self.average_statistics()
 
     def check_vectors(self) -> None:
         """Raise `UsageError` if the strategy has new vectors: network and optimiser would never hear of them.

@@ -134,7 +134,7 @@ class GraphedPasses(Passes):
         self._step = step
         if not self.is_undisturbed:
             self._follow_settings(step)
-        scale, weight = self._scale(counted), self._factor(counted) / (counted.samples or 1)
+        scale, weight = self.scale(counted), self._factor(counted) / (counted.samples or 1)
         summands, last = Summands(), batches.microbatches - 1
         for number in range(last + 1):
             (batch, moves), (samples, counts) = feed.take(step, number), batches.dealt(step, number)

@@ -88,7 +88,7 @@ class Passes:
         self.has_skipped = False
         self._sum_weight: float = 1  # of this replica's loss and score in this step, in the sums of all replicas
         self._is_repeating = False  # then nobody hears of the loss, or counts operations
-        self._checks_records = False  # in this step, on all ranks
+        self.checks_records = False  # in this step, on all ranks
         self.is_plain = False  # for a profile: every layer runs, even if a graph could stand for all
         self.is_undisturbed = False
         self.make_call: type[Call] = Call  # a line search watches what the layers read of it
@@ -136,7 +136,7 @@ class Passes:
         """Compute the gradients of the mean loss over the `counted` targets. Buckets go out meanwhile."""
         self.make_room()
         replica, numbers = self.replica, range(batches.microbatches)
-        scale = self._scale(counted)
+        scale = self.scale(counted)
         predictions = batches.predictions if self.partition.ring is None else None
         is_probed = self.probe.is_due and batches.global_batch != 1 and not self._is_repeating
         if is_probed:
@@ -173,11 +173,17 @@ class Passes:
         self.own_sums = 0.0, 0.0
         self.strategy._between_replicas.scored(*self.own_sums)
 
+    def note_replay(self, sums: tuple[Any, Any], flops: float) -> None:
+        """Count passes that an executor has replayed, with these sums of loss and score."""
+        self.own_sums = sums
+        self.flops += flops
+        self.checks_records = False
+
     def _note_step(self, batches: Batches, step: int) -> None:
         """Note whether recorded passes are compared with plain ones in this step, and the weight of its sums."""
         if self.strategy.alike and not self.replica.objective.sees_whole_batch:  # one rank has the sums of such a loss
             self._sum_weight = batches.sample_weight(step)
-        self._checks_records = step + 1 == batches.last or 0 < step == next_check(step - 1)
+        self.checks_records = step + 1 == batches.last or 0 < step == next_check(step - 1)
 
     def confirm_records(self, all_come: bool = True) -> None:
         """Raise `UsageError` if recorded passes have used an old value. Collective if `all_come`.
@@ -218,7 +224,7 @@ class Passes:
     def make_room(self) -> None:
         """Free what would keep a pass from fitting into memory, unless it runs as a CUDA graph."""
 
-    def _scale(self, counted: Totals) -> float:
+    def scale(self, counted: Totals) -> float:
         """Return the factor of the loss's gradient."""
         return self._factor(counted) / (counted.targets or 1)
 
@@ -261,7 +267,7 @@ class Passes:
         Raises:
             UsageError: This step has shown that the loss couples samples, or that a recorded pass is stale.
         """
-        if self._checks_records:
+        if self.checks_records:
             self.confirm_records()
         self.probe.end_step(samples)
         return self.replica.terms.means(self._one_model, samples, self.replica.task, self._sum_weight)
@@ -272,7 +278,7 @@ class Passes:
         if self.replay is None or not self.replay.is_on or self.is_plain or self.probe.is_due:
             self.own_sums = self.partition.stage.run(microbatches, self._forward_done)
         else:
-            self.own_sums = self.replay.run_all(microbatches, self._forward_done, step, self._scale(counted))
+            self.own_sums = self.replay.run_all(microbatches, self._forward_done, step, self.scale(counted))
             if self.replay.guard.fault and not self.options.graphs:
                 raise UsageError(self.replay.guard.fault)
         self.gradients.end()

@@ -144,7 +144,26 @@ class Replay:
         self._seen = Counter[Any]()
         self._arena: np.ndarray | None = None
         self.guard.settings = None
-        self.latest: tuple[Kept, list[Form]] | None = None  # the last replay, and the forms of its arrays
+        self._latest: tuple[Kept, list[Form], float] | None = None
+
+    def take_latest(self) -> tuple[Kept, list[Form], float] | None:
+        """Return the record that was last replayed since the previous call, its arrays' forms, and its loss's scale."""
+        latest = self._latest
+        self._latest = None
+        return latest
+
+    def run_one(
+        self, kept: Kept, microbatch: Microbatch, inputs: list[Any], forward_done: Callable[[Any, Any], None] | None
+    ) -> tuple[Any, Any]:
+        """Replay a record whose `inputs` end with the step and the samples. Return the sums of loss and score."""
+        reports = self.reports
+        reports.microbatch = microbatch
+        reports.forward_done = forward_done
+        reports.losses.sums = 0.0, 0.0
+        kept.used = inputs[-2]
+        self.replayed += 1
+        kept.record.replay(inputs)
+        return reports.losses.sums
 
     def run_all(
         self, microbatches: Sequence[Microbatch], forward_done: Callable[[Any, Any], None], step: int, scale: float
@@ -212,7 +231,7 @@ class Replay:
                 report()
             return None
         self.replayed += 1
-        self.latest = kept, forms
+        self._latest = kept, forms, scale
         self.guard.renewals = 0
         if self._is_asked:
             kept.unchecked = microbatch, check

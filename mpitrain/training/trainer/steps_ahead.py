@@ -1,4 +1,4 @@
-"""Steps on a GPU that the host launches whole, and whose results it reads late.
+"""The executor for steps on a GPU that the host launches whole, and whose results it reads late.
 
     host     launch n+2 | read n, log | launch n+3 | read n+1, log
     GPU              step n+1         |         step n+2
@@ -14,9 +14,9 @@ All ranks launch and read in the same order, whether their passes are graphs or 
 
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -27,16 +27,13 @@ from mpitrain.ops.flat import Postponed
 from mpitrain.ops.indices import IndexOutOfRange, raise_bad_index
 from mpitrain.ops.norm import decide
 from mpitrain.optim.loss_scale import LossScale
-from mpitrain.parallel.strategies.data_parallel import DataParallel
 from mpitrain.parallel.strategies.strategy import NOTHING, Exchanged
-from mpitrain.training.batches import Totals
-from mpitrain.training.trainer.base import StepDone
+from mpitrain.training.batches import Batches
 from mpitrain.training.trainer.cuda_graph import GraphedPasses
-from mpitrain.training.trainer.descent import Descended
+from mpitrain.training.trainer.executor import Executor, Results, Step
+from mpitrain.training.trainer.passes import Passes
 from mpitrain.training.trainer.records import has_users_code
-
-if TYPE_CHECKING:
-    from mpitrain.training.trainer import Trainer
+from mpitrain.training.trainer.unused import UnusedParameters
 
 AHEAD = 3
 """The most steps that are launched and not read. With two, the GPU would idle whenever the host writes its metrics."""
@@ -55,12 +52,11 @@ class RecordedUpdate:
     """
 
     def __init__(self, passes: GraphedPasses, joins_pass: bool):
-        assert isinstance(passes.strategy, DataParallel)
-        self._strategy, self._graphs, self._buffers = (
-            passes.strategy,
-            weakref.proxy(passes.graphs),
-            passes.replica.buffers,
-        )
+        strategy = passes.strategy.recordable()
+        assert strategy is not None
+        self._strategy = strategy
+        self._graphs = weakref.proxy(passes.graphs)
+        self._buffers = passes.replica.buffers
         self._xp = xp = passes.replica.device.xp
         self.joins_pass = joins_pass
         self.kind: tuple[Any, ...] = ()
@@ -78,7 +74,7 @@ class RecordedUpdate:
         self._postponed, self._is_handed_over, self.marks = Postponed(), False, []
         update.move(strategy.gradients, lr, self._postponed)
         self.kind = update.clip, update.scale
-        strategy._write_asked()
+        strategy.write_asked()
 
     def hand_over(self) -> np.ndarray:
         """Return the numbers of the kernels, for a graph that holds them."""
@@ -88,7 +84,7 @@ class RecordedUpdate:
     def take_sums(self, loss_sum: Array, score_sum: Array) -> None:
         """Do what the strategy's `scored` does, within a graph."""
         self._strategy.header[0], self._strategy.header[1] = loss_sum, score_sum
-        self._graphs.later(self._strategy._start_header)
+        self._graphs.later(self._strategy.start_header)
 
     def follow_pass(self, numbers: Array) -> None:
         """Update after a backward, within its graph."""
@@ -103,12 +99,12 @@ class RecordedUpdate:
             if halts:
                 self._alive.fill(0)
             self._graphs.run(self._run, self.hand_over(), ("update", *self.kind))
-        self._strategy._in_header, self._strategy.overlapped = NOTHING, 0.0
+        self._strategy.in_header, self._strategy.overlapped = NOTHING, 0.0
 
     def _await_sums(self) -> None:
         stream = self._xp.cuda.get_current_stream()
         self.marks = [stream.record(self._xp.cuda.Event())]
-        self._strategy._await_sums()
+        self._strategy.await_sums()
         self.marks.append(stream.record(self._xp.cuda.Event()))
 
     def _run(self, numbers: Array) -> None:
@@ -144,7 +140,7 @@ class RecordedUpdate:
             yield
         finally:
             self._alive[...] = alive
-            self._strategy._in_header = ()  # unknown: they may have cleared it
+            self._strategy.in_header = ()  # unknown: they may have cleared it
 
 
 class Counters(NamedTuple):
@@ -157,9 +153,6 @@ class Counters(NamedTuple):
 class Launched(NamedTuple):
     """A step whose `results` are in pinned memory after the event `ended`. `before` are the counters before it."""
 
-    asked: tuple[float, ...]
-    lr: float
-    counted: Totals
     begun: float
     before: Counters
     taken: dict[tuple[int, int], Batch]
@@ -170,22 +163,25 @@ class Launched(NamedTuple):
     ended: Any
 
 
-class StepsAhead:
-    """Takes the steps of a trainer for which `suits` is true. It holds no reference to that trainer.
+class StepsAhead(Executor):
+    """Launches ordinary steps whole, if it `suits` them.
 
     Attributes:
-        launched: The steps that the trainer has not counted yet, the oldest first.
+        launched: The steps whose results are not read yet, the oldest first.
     """
 
-    def __init__(self, trainer: "Trainer"):
-        assert isinstance(trainer.passes, GraphedPasses)
-        self._passes, self._xp = trainer.passes, trainer.device.xp
+    asks_rate_first = True
+    passes: GraphedPasses
+
+    def __init__(self, passes: Passes, batches: Batches, unused: UnusedParameters | None):
         # Only a user's modules may begin to add terms, or to leave parameters unused.
-        self._unused = trainer._main.unused if has_users_code(trainer.replica) else None
-        self._update = RecordedUpdate(self._passes, joins_pass=self._unused is None)
-        self._passes.graphs.clear()  # those for earlier samples have the arrays of an earlier update
-        self._most = 1 if trainer.batches._runs_program else AHEAD  # a program's samples may look at the trainer
-        self._counters = trainer.update.counters()
+        super().__init__(passes, batches, unused if has_users_code(passes.replica) else None)
+        self._xp = passes.replica.device.xp
+        self._update = RecordedUpdate(self.passes, joins_pass=self.unused is None)
+        self.passes.graphs.clear()  # those for earlier samples have the arrays of an earlier update
+        self._most = 1 if batches.runs_program else AHEAD  # a program's samples may look at the trainer
+        self._counters = self.strategy.update.counters()
+        self._before: Counters | None = None  # the step that is being launched
         self._slots = deque(pinned_like(self._xp, self._update.results) for _ in range(AHEAD))
         self.launched = deque[Launched]()
         self._error: Exception | None = None  # of the launch after those
@@ -193,119 +189,95 @@ class StepsAhead:
         self._is_ordinary = True
 
     @staticmethod
-    def suits(trainer: "Trainer") -> bool:
-        """Return whether a trainer of `DataParallel` on a device can launch its steps whole; the same on all ranks."""
-        is_graphed = isinstance(trainer.passes, GraphedPasses) and trainer.world.engine != "virtual"
-        return is_graphed and trainer.update.can_be_postponed and trainer.strategy.masters.dtype == np.float32
+    def suits(passes: Passes) -> bool:
+        """Return whether graphs can hold the passes, the exchange and the update; the same on all ranks."""
+        strategy = passes.strategy
+        is_graphed = (
+            isinstance(passes, GraphedPasses) and passes.partition.complete and passes.world.engine != "virtual"
+        )
+        can_record = strategy.recordable() is not None and strategy.update.can_be_postponed
+        return is_graphed and can_record and strategy.masters.dtype == np.float32
 
-    def note_plain_step(self, trainer: "Trainer", done: StepDone) -> None:
+    def note_step(self, step: Step) -> None:
         """Let further steps be plain, too, if this one had terms, or if parameters have ever been unused."""
-        idle = trainer.update.idle
-        self._is_ordinary = not done.terms and (idle is None or not (idle.now or idle.counts[:-1].any()))
+        assert step.results is not None
+        self._is_ordinary = not step.results.terms and not self.strategy.update.has_had_idle
+        self._read_at = self.passes.world.now()
 
-    def step(self, trainer: "Trainer", ask: Callable[[], tuple[float, ...]], until: int) -> StepDone | None:
-        """Launch steps before the step `until`, from 0, and return the oldest. Return None if it has to be plain."""
-        launched, passes = self.launched, self._passes
-        may_launch = self._is_ordinary and not (passes.is_plain or trainer._has_programs_schedule)
-        while may_launch and self._error is None and len(launched) < min(self._most, until - trainer.done):
-            if passes.probe.is_due_after(len(launched)):
-                break
-            before = Counters([one.copy() for one in self._counters], trainer.update.loss_scale)
-            try:
-                launched.append(self._launch(trainer, trainer.done + len(launched), ask(), before))
-            except BaseException as error:
-                self._put_back(trainer, before)
-                if not (launched and isinstance(error, Exception)) or trainer.world.size > 1:  # others wait in it
-                    raise
-                self._update.undo_pass()
-                self._error = error  # the steps before it are reported first
-        if launched:
-            return self._read(trainer)
-        if self._error is not None:
-            late, self._error = self._error, None
-            raise late
-        return None
+    def takes(self, number: int, under_way: int) -> bool:
+        if self._error is not None and not under_way:
+            error = self._error
+            self._error = None
+            raise error
+        may_launch = self._is_ordinary and self._error is None and not self.passes.is_plain
+        return may_launch and under_way < self._most and not self.passes.probe.is_due_after(under_way)
 
-    def _launch(self, trainer: "Trainer", step: int, asked: tuple[float, ...], before: Counters) -> Launched:
-        main, passes, update, batches = trainer._main, self._passes, self._update, trainer.batches
-        if is_first := not self.launched:
-            trainer._end_watch()
-            trainer._resume_layers()
-            main.restore_statistics()
-        passes.clock.begin()
-        with main.traffic, trainer._products:
-            main.check_schedule(step)
-            batches.begin(step)
-            counted, lr = batches.totals(step, of_replica=False), trainer.lr(step)
-            trainer.strategy.asked = asked
-            update.prepare(lr, is_first)
-            passes.update = update
-            try:
-                passes.forward_and_backward(batches, step, counted)
-            finally:
-                passes.update = None
-            passes.replica.check_bound()
-            update.complete(halts=self._unused is not None and self._unused.finds_any_or_terms())
-        if trainer.update.loss_scale is not None:
-            trainer.update.loss_scale = trainer.update.loss_scale.after(True)
+    def run_passes(self, step: Step) -> None:
+        self._before = Counters([one.copy() for one in self._counters], self.strategy.update.loss_scale)
+        self._update.prepare(step.rate(), is_first=not self.launched)
+        self.passes.update = self._update
+        try:
+            self.passes.forward_and_backward(self.batches, step.number, step.counted)
+        finally:
+            self.passes.update = None
+        self.passes.replica.check_bound()
+
+    def update(self, step: Step) -> None:
+        update = self.strategy.update
+        self._update.complete(halts=self.unused is not None and self.unused.finds_any_or_terms())
+        if update.loss_scale is not None:
+            update.loss_scale = update.loss_scale.after(True)
         self._slots.rotate()
         stream = self._xp.cuda.get_current_stream()
-        update.results.get(stream, out=self._slots[0], blocking=False)
-        of_host = batches.taken(step), batches.waits, passes._checks_records
-        return Launched(
-            asked, lr, counted, passes.clock.begun, before, *of_host, update.marks, self._slots[0], stream.record()
-        )
+        self._update.results.get(stream, out=self._slots[0], blocking=False)
+        assert self._before is not None
+        of_host = self.batches.taken(step.number), self.batches.waits, self.passes.checks_records
+        of_device = self._update.marks, self._slots[0], stream.record()
+        self.launched.append(Launched(self.passes.clock.begun, self._before, *of_host, *of_device))
+        self._before = None
 
-    def _read(self, trainer: "Trainer") -> StepDone:
-        """Wait for the oldest step, and count it."""
-        one, passes = self.launched[0], self._passes
+    def postpones(self, error: BaseException) -> bool:
+        if self._before is not None:
+            self._put_back(self._before)
+            self._before = None
+        if not (self.launched and isinstance(error, Exception)) or self.passes.world.size > 1:  # others wait in it
+            return False
+        self._update.undo_pass()
+        self._error = error
+        return True
+
+    def results(self, step: Step) -> Results | None:
+        passes = self.passes
+        one = self.launched[0]
         one.ended.synchronize()
         has_halted, norm, loss_sum, score_sum, *asked = one.results.tolist()
         if has_halted:
-            return self._again(trainer)
+            self._drop()
+            return None
         self.launched.popleft()
-        passes.clock.begun, self._read_at = max(one.begun, self._read_at), trainer.world.now()
+        passes.clock.begun = max(one.begun, self._read_at)
+        passes.clock.summing = 0.0
+        self._read_at = passes.world.now()
         waited = self._xp.cuda.get_elapsed_time(*one.marks) / 1e3 if one.marks else 0.0
         arrived = max(passes.clock.begun, self._read_at - waited)
-        exchanged = Exchanged(loss_sum, score_sum, 0.0, arrived, self._read_at, tuple(asked))
-        passes.clock.summing, trainer.batches.waits, trainer.update.norm = 0.0, one.data_waits, norm
-        passes.probe.end_step(one.counted.samples)
+        self.batches.waits = one.data_waits
+        self.strategy.update.norm = norm
+        passes.probe.end_step(step.counted.samples)
         if one.checks_records:
             passes.confirm_records()
-        trainer._note_rates(one.lr)
-        trainer._main.traffic.steps += 1
-        trainer._main.has_diverged(loss := loss_sum / (one.counted.targets or 1), updated=True)
-        return trainer._record(Descended(exchanged, True, {}, one.lr), loss, one.counted)
+        return Results(Exchanged(loss_sum, score_sum, 0.0, arrived, self._read_at, tuple(asked)), True, {})
 
-    def _again(self, trainer: "Trainer") -> StepDone:
-        """Drop all launched steps, since the GPU has halted at the oldest. Take that one in the plain way."""
-        dropped = self._drop(trainer)
-        asked = tuple(map(sum, zip(*(one.asked for one in dropped), strict=True)))
-        self._is_ordinary = False  # until that step has ended
-        trainer.batches.put_back(dropped[0].taken)  # later ones are of our samples, which give the same again
-        done = trainer.step(asked)
-        self._read_at = done.ended
-        return done
-
-    def _drop(self, trainer: "Trainer") -> list[Launched]:
-        dropped, self._error = list(self.launched), None
-        self.launched.clear()
-        dropped[-1].ended.synchronize()  # until then, the GPU writes into the slots
-        self._put_back(trainer, dropped[0].before)
+    def _drop(self) -> None:
+        """Undo all launched steps, since the GPU has halted at the oldest."""
+        self.launched[-1].ended.synchronize()  # until then, the GPU writes into the slots
+        self._put_back(self.launched[0].before)
         self._update.resume()
-        return dropped
+        self.batches.put_back(self.launched[0].taken)  # later ones are of our samples, which give the same again
+        self.launched.clear()
+        self._error = None
+        self._is_ordinary = False  # until that step has ended in the plain way
 
-    def _put_back(self, trainer: "Trainer", counters: Counters) -> None:
-        trainer.update.loss_scale = counters.loss_scale
+    def _put_back(self, counters: Counters) -> None:
+        self.strategy.update.loss_scale = counters.loss_scale
         for array, kept in zip(self._counters, counters.arrays, strict=True):
             array[...] = kept
-
-    def catch_up(self, trainer: "Trainer") -> None:
-        """Count the steps that the GPU has taken, after an error or an interrupt has ended the loop of one rank."""
-        self._error = None
-        while self.launched:
-            self.launched[0].ended.synchronize()
-            if self.launched[0].results[0]:
-                self._drop(trainer)
-            else:
-                self._read(trainer)

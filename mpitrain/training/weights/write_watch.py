@@ -108,6 +108,12 @@ class WriteWatch:
         self._plain: list[tuple[dict[str, Array], dict[str, Array]]] = []  # `values`, and what they had
         self._lent: list[LentValues] = []
 
+    @property
+    def is_passive(self) -> bool:
+        """Whether a write needs no handling: the layers compute with the masters, and the strategy ignores writes."""
+        is_ignored = type(self._strategy._between_replicas)._expect_writes is Strategy._expect_writes
+        return is_ignored and not (self._sees_writes or self._frozen.types)
+
     # The weights that the layers expose
 
     def hold(self, model: Layer, schema: Schema, buffers_differ: bool, attributes: LayerAttributes) -> None:

@@ -3,6 +3,7 @@
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -24,6 +25,7 @@ from mpitrain.training.store.checkpoint import LAYERS, STATISTICS
 from mpitrain.training.store.rounds import Arrays
 from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.training.store.saved_state import SavedState
+from mpitrain.training.trainer import Trainer
 from mpitrain.training.trainer.base import BaseTrainer
 
 ENDLESS = 1 << 60
@@ -87,7 +89,7 @@ class TrainerWorker(Run):
         finally:
             self._screen.close()
             batches.end_at(own_schedule[1])
-            batches.steps, batches.tickets, trainer._main.schedule_at = own_schedule[0], {}, None
+            batches.steps = own_schedule[0]
 
     @property
     def wants_to_leave(self) -> bool:
@@ -116,10 +118,10 @@ class TrainerWorker(Run):
     def take_step(self, ledger: Ledger, samples: int, tickets: tuple[int, int]) -> tuple[int, Mapping[str, float]]:
         """Take a step on the batch of the first ticket, and call the callbacks; see `Worker`."""
         trainer, batches = self.trainer, self.trainer.batches
-        batches.tickets = {trainer.done + at: self._first_ticket + ticket for at, ticket in enumerate(tickets)}
+        assert isinstance(trainer, Trainer)
         batches.steps = ledger.steps
-        trainer._main.schedule_at = step = min(ledger.step_at(samples), ledger.steps - 1)
-        done = trainer.step()
+        step = min(ledger.step_at(samples), ledger.steps - 1)
+        done = trainer.step(batches=[self._first_ticket + ticket for ticket in tickets], lr=partial(trainer.lr, step))
         self.totals.add(done)
         self.shares.add(done)
         if trainer.done % RESOLVED == 0:

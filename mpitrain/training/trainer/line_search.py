@@ -1,16 +1,14 @@
-"""How a step gets from its batch to new parameters: by one pass and an update, or by a search that repeats the pass.
+"""The executor for an optimiser that searches along a line, and so repeats the pass within one step.
 
-    Descent      pass, exchange, update
-    LineSearch   pass, exchange;   new values, pass, exchange;   new values, pass, exchange ...
-                 the step's own    trials, until the optimiser accepts one
+    pass, exchange;   new values, pass, exchange;   new values, pass, exchange ...
+    the step's own    trials, until the optimiser accepts one
 
 A step reports the results of its own pass, and only that one moves running statistics.
 """
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from copy import deepcopy
-from functools import partial
 from hashlib import blake2b
 from typing import Any, NamedTuple, cast
 
@@ -24,61 +22,14 @@ from mpitrain.nn.layer import Call, is_plain
 from mpitrain.ops.tape.traced import flattened, is_array, mapped
 from mpitrain.parallel.strategies.strategy import Exchanged
 from mpitrain.training.batches import Batches, Totals
-from mpitrain.training.trainer.passes import Passes, wait_for_passes
+from mpitrain.training.trainer.executor import Executor, Results, Step
+from mpitrain.training.trainer.passes import Passes
 from mpitrain.training.trainer.unused import UnusedParameters
 
 BOUND = ("values", "gradients", "running")
 """The attributes in which a layer has its views of the trainer's vectors."""
 
 NUMBERS = (np.ndarray, np.generic)
-
-
-class Descended(NamedTuple):
-    """A step's exchange, whether its gradient was finite, the means of the loss's terms, and its learning rate."""
-
-    exchanged: Exchanged
-    updated: bool
-    terms: Mapping[str, float]
-    lr: float
-
-
-class Descent:
-    """The steps of an optimiser that needs one gradient for each. `passes` get it from the `batches`."""
-
-    def __init__(self, passes: Passes, batches: Batches, unused: UnusedParameters | None = None):
-        self.passes, self.batches, self.strategy, self.unused = passes, batches, passes.strategy, unused
-
-    def descend(self, step: int, counted: Totals, reported: Totals, schedule: Callable[[int], float]) -> Descended:
-        """Descend the mean loss of the `counted` targets. Terms are means over the `reported` samples. Collective.
-
-        The `schedule` is asked once for the learning rate of this step.
-        """
-        if (statistics := self.passes.statistics) is not None:
-            statistics.begin()
-        if self.strategy._between_replicas.sits_out:
-            self.passes.sit_out(self.batches, step)
-        else:
-            self.passes.forward_and_backward(self.batches, step, counted)
-            self._await_passes()
-        lr = schedule(step)  # only now: it may use the loss of these passes, as Polyak's step size does
-        self.strategy._between_replicas.take_loss(partial(self.passes.mean_loss, counted))
-        if statistics is None:
-            exchanged, updated = self.strategy.step(lr)  # waits for the allreduces, and updates
-        else:
-            with statistics.with_running():
-                exchanged, updated = self.strategy.step(lr)
-        return Descended(self.passes.summed(exchanged), updated, self.passes.loss_terms(reported.samples), lr)
-
-    def _await_passes(self) -> None:
-        """Wait until the device has done the passes. Raise `IndexOutOfRange` if it has met such an index.
-
-        Then tell the update which parameters have no gradient. Collective.
-        """
-        self.passes.replica.check_bound()
-        wait_for_passes(self.passes.world)
-        self.passes.clock.lag()
-        if self.unused is not None:
-            self.unused.find()
 
 
 class HeldBatches:
@@ -106,7 +57,7 @@ class Passed(NamedTuple):
     buffers: Array
 
 
-class LineSearch(Descent):
+class LineSearch(Executor):
     """The steps of an optimiser that needs `repeated_passes`.
 
     The last trial of a step stands for the next step's own pass if that would compute the same: batch, weights,
@@ -114,7 +65,9 @@ class LineSearch(Descent):
     random numbers derive. This changes no bit, so a checkpoint need not keep the trial.
     """
 
-    def __init__(self, passes: Passes, batches: Batches, unused: UnusedParameters | None = None):
+    asks_rate_first = True
+
+    def __init__(self, passes: Passes, batches: Batches, unused: UnusedParameters | None):
         super().__init__(passes, batches, unused)
         batches.reshuffles = batches.steps_an_epoch > 1
         if batches.reshuffles and batches.global_batch and passes.world.rank == 0:
@@ -124,23 +77,31 @@ class LineSearch(Descent):
         self._kept: tuple[bytes, Passed] | None = None  # the last trial, and a checksum of all that went into it
         self._gradients = self.strategy.summed().copy()  # of that trial; during a search, of the step's own pass
 
-    def descend(self, step: int, counted: Totals, reported: Totals, schedule: Callable[[int], float]) -> Descended:
-        lr = schedule(step)
-        strategy, clock, buffers = self.strategy, self.passes.clock, self.passes.replica.buffers
-        held, publish, passed = HeldBatches(self.batches, step), clock.timed(strategy.publish), list[Passed]()
+    def run_passes(self, step: Step) -> None:
+        lr = step.rate()
+        self._held = HeldBatches(self.batches, step.number)
+        self._passed = list[Passed]()  # in this step
+        own, step.lr, self._asked = self.passes.clock.timed(self._agree)(self._circumstances(self._held), lr)
+        if own is None:
+            own = self._pass(self._held, step.number, step.counted)
+            self._passed.append(own)
+            self._gradients[...] = self.strategy.summed()
+        self.passes.replica.buffers[...] = own.buffers
+        self._own: Passed = own
+
+    def update(self, step: Step) -> None:
+        strategy = self.strategy
+        held = self._held
+        own = self._own
+        passed = self._passed
+        publish = self.passes.clock.timed(strategy.publish)
 
         def evaluate() -> tuple[float, Array]:
             publish()
-            passed.append(self._pass(held, step, counted))
+            passed.append(self._pass(held, step.number, step.counted))
             return passed[-1].loss, strategy.summed()
 
-        own, lr, asked = clock.timed(self._agree)(self._circumstances(held), lr)
-        if own is None:
-            own = self._pass(held, step, counted)
-            passed.append(own)
-            self._gradients[...] = strategy.summed()
-        buffers[...] = own.buffers
-        searched = strategy.update.search(own.loss, self._gradients, evaluate, lr)
+        searched = strategy.update.search(own.loss, self._gradients, evaluate, step.rate())
         if searched.accepted:
             self._kept = self._circumstances(held), passed[-1]
         elif passed and passed[-1] is not own:
@@ -149,7 +110,8 @@ class LineSearch(Descent):
         strategy.summed()[...] = self._gradients  # for `Trainer.gradients`
         self._gradients = of_last_trial
         exchanged = _with_times(own.exchanged, [one.exchanged for one in passed], self.passes.world.now())
-        return Descended(exchanged._replace(asked=asked), math.isfinite(searched.loss), own.terms, lr)
+        step.results = Results(exchanged._replace(asked=self._asked), math.isfinite(searched.loss), own.terms)
+        del self._held
 
     def _circumstances(self, held: HeldBatches) -> bytes:
         """Return a checksum of what a pass depends on. A callback may change attributes, such as a term's weight."""
