@@ -29,7 +29,8 @@ from mpitrain.parallel.tickets import Locks
 from mpitrain.parallel.update import Update
 from mpitrain.world import World
 
-PIECES, PIECE = 16, 1 << 14
+PIECES = 16
+PIECE = 1 << 14
 """The most pieces in which a model travels between nodes, and the fewest numbers in one: each costs a round trip."""
 
 
@@ -40,7 +41,8 @@ class ADPSGD(OwnModels):
     """
 
     own_pace = True
-    algorithms, why = "pairwise means", "each rank at its own pace"
+    algorithms = "pairwise means"
+    why = "each rank at its own pace"
 
     def __init__(
         self,
@@ -63,7 +65,8 @@ class ADPSGD(OwnModels):
         self.window = world._window_of_some(layout.count, wide(dtype), True)  # a passive rank's model, for the others
         self.locks = Locks(world)
         self.before = self.masters.copy()  # of a passive rank: its model as it last saw it in the window
-        self._partners, self._steps = generator_of(seed, world.rank), 0
+        self._partners = generator_of(seed, world.rank)
+        self._steps = 0
         self._show()
 
     def _take_graph(self, graph: GraphLike) -> None:
@@ -71,7 +74,8 @@ class ADPSGD(OwnModels):
         from mpitrain.analysis.consensus import checked_graph, links_of
 
         found = checked_graph(graph, self.world.size, means=False)
-        links, is_passive = links_of(found, self.world.size, "adpsgd"), {0: True}
+        links = links_of(found, self.world.size, "adpsgd")
+        is_passive = {0: True}
         for rank, parent in tree_from(0, links).items():
             is_passive[rank] = not is_passive[parent]
         if edge := next((f"{a} {b}" for a in is_passive for b in links[a] if is_passive[a] == is_passive[b]), ""):
@@ -80,11 +84,9 @@ class ADPSGD(OwnModels):
                 f"such as chain, star, or ring on an even number of ranks",
                 agreed=True,
             )
-        self.graph_name, self.is_passive, self.neighbours = (
-            found.name,
-            is_passive[self.world.rank],
-            links[self.world.rank],
-        )
+        self.graph_name = found.name
+        self.is_passive = is_passive[self.world.rank]
+        self.neighbours = links[self.world.rank]
 
     def learn(self, lr: float) -> bool:
         self._steps += 1
@@ -112,7 +114,8 @@ class ADPSGD(OwnModels):
 
     def _take_mean_in_pieces(self, partner: int) -> None:
         """Get the partner's model piece by piece. Each piece's mean travels back while the next one comes."""
-        count, theirs = len(self.masters), self.before  # an active rank has no other use for it
+        count = len(self.masters)
+        theirs = self.before  # an active rank has no other use for it
         length = max(PIECE, -(-count // PIECES))
         pieces = [slice(start, start + length) for start in range(0, count, length)]
         for earlier, piece in pairwise([None, *pieces, None]):
@@ -127,7 +130,9 @@ class ADPSGD(OwnModels):
         """Add what this passive rank has learnt to its model in the window, and go on with a copy of that."""
         self.window.flush()
         for tile in tiles_of(self.masters):
-            own, before, shown = self.masters[tile], self.before[tile], self.window.local[tile]
+            own = self.masters[tile]
+            before = self.before[tile]
+            shown = self.window.local[tile]
             own -= before
             own += namespace(own).asarray(shown)
             before[...] = own

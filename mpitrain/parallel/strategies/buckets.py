@@ -36,7 +36,9 @@ class Bucket(NamedTuple):
 
 def cut_buckets(units: Mapping[str, slice], bucket_bytes: int, itemsize: int) -> list[Bucket]:
     """Whole units in the order of backward; a bucket is closed once it has `bucket_bytes` bytes or more."""
-    buckets, start, end = [], 0, max((span.stop for span in units.values()), default=0)
+    buckets = []
+    start = 0
+    end = max((span.stop for span in units.values()), default=0)
     for unit, span in units.items():
         if (span.stop - start) * itemsize >= bucket_bytes or span.stop == end:
             buckets.append(Bucket(slice(start, span.stop), unit))
@@ -88,7 +90,8 @@ class BucketBuffers:
     """
 
     def __init__(self, empty: Callable[[int, np.dtype], Array], buckets: Sequence[Bucket], stay: set[int], dtype: Any):
-        self.dtype, self.starts = np.dtype(dtype), [bucket.span.start for bucket in buckets]
+        self.dtype = np.dtype(dtype)
+        self.starts = [bucket.span.start for bucket in buckets]
         self.shape = (buckets[-1].span.stop if buckets else 0,)
         self.places, lengths = rooms(buckets, stay)
         self.rooms = {room: empty(length, self.dtype) for room, length in lengths.items()}
@@ -102,7 +105,8 @@ class BucketBuffers:
     def __getitem__(self, span: slice) -> Array:
         """A range within a bucket."""
         number = bisect_right(self.starts, span.start) - 1
-        start, place = self.starts[number], self.places[number]
+        start = self.starts[number]
+        place = self.places[number]
         return self.rooms[place.room][place.span][span.start - start : span.stop - start]
 
 
@@ -127,11 +131,13 @@ class BucketedStrategy(Strategy):
 
     def exchange_by(self, buckets: Sequence[Bucket], algorithm: str, dtype: np.dtype, gradients: Any = None) -> None:
         """Make the plans, and memory for gradients unless they have some: then the header travels by itself."""
-        self.buckets, world = buckets, self.world
+        self.buckets = buckets
+        world = self.world
         self._header_plan: Plan | None = None
         if gradients is None and dtype.itemsize >= 4 and buckets:
             message = world.empty(HEADER + self.layout.count, dtype)
-            self.header, self.gradients = message[:HEADER], message[HEADER:]
+            self.header = message[:HEADER]
+            self.gradients = message[HEADER:]
             starts = [HEADER + bucket.span.start if number else 0 for number, bucket in enumerate(buckets)]
             messages = [
                 message[start : HEADER + bucket.span.stop] for start, bucket in zip(starts, buckets, strict=True)
@@ -153,7 +159,8 @@ class BucketedStrategy(Strategy):
         plan = partial(self.world.plan, self.collectives[0], algorithm=algorithm)
         if (summed := sum_type(dtype, self.world.size, algorithm)) == dtype:
             return list(map(plan, messages))
-        buffers, plans = BucketBuffers(self.world.empty, self.buckets, set(), summed), list[WidenedSum]()
+        buffers = BucketBuffers(self.world.empty, self.buckets, set(), summed)
+        plans = list[WidenedSum]()
         for (span, _), message in zip(self.buckets, messages, strict=True):
             plans.append(WidenedSum(plan(buffers[span]), message, buffers[span], plans[-2:-1]))
         return plans
@@ -170,7 +177,8 @@ class BucketedStrategy(Strategy):
 
     def scored(self, loss_sum: Any, score_sum: Any) -> None:
         """Fill the header, and begin the exchange."""
-        self.header[0], self.header[1] = loss_sum, score_sum
+        self.header[0] = loss_sum
+        self.header[1] = score_sum
         self.write_asked()
         self.start_header()
 

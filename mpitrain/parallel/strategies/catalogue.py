@@ -158,7 +158,8 @@ def _options(option: str, text: str, maker: Callable[..., Any], given: Mapping[s
             raise UsageError(f"{spelled(option, text)}: {name}={value}: expected {expected}") from None
         if kind is str or not is_ours(inspect.getattr_static(maker, "__init__")):  # only our defaults show a range
             continue
-        least, most = (1 if kind is int and default else 0), (1 if kind is float and default < 1 else math.inf)
+        least = 1 if kind is int and default else 0
+        most = 1 if kind is float and default < 1 else math.inf
         if not least <= number <= most:
             expected = f"{least} or more" if math.isinf(most) else f"{least} to {most}"
             raise UsageError(f"{spelled(option, text)}: {name}={value}: expected {expected}")

@@ -22,7 +22,8 @@ class CompressedGradients(Strategy):
     All gradients are exchanged at once, after the backward pass.
     """
 
-    algorithms, why = "compressed gradients", "--compress"
+    algorithms = "compressed gradients"
+    why = "--compress"
     feedback: ErrorFeedback
 
     def __init__(
@@ -41,7 +42,8 @@ class CompressedGradients(Strategy):
         self.feedback = ErrorFeedback(world, compressor_for(compress, layout, world.rank), self.masters)
 
     def step(self, lr: float) -> tuple[Exchanged, bool]:
-        update, scale = self.update, self.update.scale
+        update = self.update
+        scale = self.update.scale
         overflows = not update.are_finite(self.gradients)
         arrived = self.world.now()
         sums = np.array([*map(float, self.sums), *self.asked, overflows], np.float64)

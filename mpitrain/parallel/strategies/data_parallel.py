@@ -51,7 +51,8 @@ class DataParallel(BucketedStrategy):
         super().__init__(world, layout)
         dtype = np.dtype(dtype)
         if world.size == 1 and namespace(world.empty(0, dtype)) is not np:
-            self._is_alone, bucket_bytes = True, sys.maxsize
+            self._is_alone = True
+            bucket_bytes = sys.maxsize
         self.exchange_by(cut_buckets(layout.units, bucket_bytes, dtype.itemsize), algorithm, dtype)
         if type(self) is DataParallel and type(world) is SoloWorld:
             self._solo = world

@@ -41,7 +41,8 @@ from mpitrain.parallel.strategies.strategy import Traits
 from mpitrain.parallel.update import Update
 from mpitrain.world import Work, World
 
-MOMENTUM, MOMENTUM_ON_A_GRAPH = 0.9, 0.5
+MOMENTUM = 0.9
+MOMENTUM_ON_A_GRAPH = 0.5
 """The defaults, which are those of the two papers."""
 
 TRIED_GAMMAS = 0.75, 0.6, 0.45, 0.3
@@ -77,7 +78,9 @@ class DiLoCo(FromStart):
         **options: Any,
     ):
         super().__init__(world, layout, updating, **options)
-        self.every, self.outer_lr, self.momentum = every, outer_lr, momentum
+        self.every = every
+        self.outer_lr = outer_lr
+        self.momentum = momentum
         self._keep_start()
         self.velocity = self.masters * 0
         self.sent = self.masters.copy()  # this rank's model when its fragments set out
@@ -97,7 +100,8 @@ class DiLoCo(FromStart):
             ]
             self.plans = [plan for plans in self._plans_of for plan in plans]
         elif compress is None:
-            self.graph_name, self.collectives = self._gossip.name, ("gossip",)
+            self.graph_name = self._gossip.name
+            self.collectives = ("gossip",)
             self.momentum = MOMENTUM_ON_A_GRAPH if momentum is MOMENTUM else momentum
             self.gamma = gamma or _stable_gamma(self._gossip, world, self.momentum, outer_lr)
         else:
@@ -127,7 +131,8 @@ class DiLoCo(FromStart):
 
     def _due(self, step: int) -> int | None:
         """The fragment that sets out before this step, if there is one."""
-        into, count = step % self.every, len(self.fragments)
+        into = step % self.every
+        count = len(self.fragments)
         number = -(-into * count // self.every) % count
         return number if step > 0 and number * self.every // count == into else None
 
@@ -161,7 +166,9 @@ class DiLoCo(FromStart):
         """The outer step; this rank's model goes on from there with what it has learnt meanwhile."""
         self._settle()
         for span in self.fragments[fragment]:
-            difference, velocity, start = self.message[span], self.velocity[span], self.start[span]
+            difference = self.message[span]
+            velocity = self.velocity[span]
+            start = self.start[span]
             if self._gossip is not None:
                 difference += self._pulls.pop(0)
             outer_step(start, velocity, difference, self.outer_lr, self.momentum, nesterov=self._gossip is None)

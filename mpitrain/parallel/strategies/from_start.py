@@ -33,7 +33,8 @@ class FromStart(OwnModels):
             if self.update.average is not None:
                 self.update.average.average[...] = self.masters
             self.publish()
-        self.start, self._anchors = self.masters.copy(), ("start",)
+        self.start = self.masters.copy()
+        self._anchors = ("start",)
 
     def _expect_writes(self) -> None:
         self._may_differ = True
@@ -49,13 +50,16 @@ class FromStart(OwnModels):
         """Move the anchors by what the program has written since `_expect_writes`."""
         if self._unwritten is None:
             return
-        xp, recurring = namespace(self.masters), 2 * self.earlier_write
+        xp = namespace(self.masters)
+        recurring = 2 * self.earlier_write
         if recurring and (self._unwritten == self.start).all():  # all replicas are equal, and so shall their shifts be
             recurring = 0.0
         for tile in tiles_of(self.masters):
             if (self.masters[tile] != self._unwritten[tile]).any():
-                old, new = self._unwritten[tile] - self.start[tile], self.masters[tile] - self.start[tile]
-                least, most = xp.minimum(old - recurring, 0), xp.maximum(old + recurring, 0)
+                old = self._unwritten[tile] - self.start[tile]
+                new = self.masters[tile] - self.start[tile]
+                least = xp.minimum(old - recurring, 0)
+                most = xp.maximum(old + recurring, 0)
                 shift = new - xp.minimum(xp.maximum(new, least), most)
                 self.largest_write = max(self.largest_write, float(abs(new - old).max()))
                 self.has_moved = self.has_moved or int(shift.any())

@@ -53,7 +53,8 @@ class LocalSGD(FromStart):
         if not 0 < share <= 1:
             raise UsageError(f"local(share={share}): expected more than 0, and at most 1", agreed=True)
         super().__init__(world, layout, updating, seed=seed, **options)
-        self.every, self._seed = every, seed
+        self.every = every
+        self._seed = seed
         self._taking_part = max(1, round(share * world.size))
         self._round = 0
         self._drawn = -1, np.empty(0)  # a round, and the replicas' weights in it

@@ -40,7 +40,8 @@ class RelaySum(OwnModels):
         self, world: World, layout: Layout, updating: Callable[..., Update], *, graph: GraphLike = "", **options: Any
     ):
         super().__init__(world, layout, updating, **options)
-        xp, rank = namespace(self.masters), world.rank
+        xp = namespace(self.masters)
+        rank = world.rank
         self.sums_heard = self.first, self.second, self.third = [xp.zeros_like(self.masters) for _ in range(3)]
         self.counts = np.zeros((2, 3))  # by tree and neighbour
         self.halves = fragments_of(layout, 2)  # the same on any mesh
@@ -55,7 +56,8 @@ class RelaySum(OwnModels):
         found = checked_graph(graph, self.world.size, means=False)
         branches = [*tree_from(0, links_of(found, self.world.size, "relaysum")).items()][1:]
         tree = both_ways([*branches, *(edge[::-1] for edge in branches)])[0]
-        self.graph_name, self.neighbours = found.name, [tree[self.world.rank]] * 2
+        self.graph_name = found.name
+        self.neighbours = [tree[self.world.rank]] * 2
         for place in range(3, max(map(len, tree.values()))):
             self.sums_heard.append(namespace(self.masters).zeros_like(self.masters))
             setattr(self, f"sum{place}", self.sums_heard[-1])
@@ -66,7 +68,9 @@ class RelaySum(OwnModels):
         before = self.masters.copy()
         moved = super().learn(lr)
         with self.exchanging():
-            works, messages, counted = [], [], self.counts.copy()
+            works = []
+            messages = []
+            counted = self.counts.copy()
             for tree, (half, peers) in enumerate(zip(self.halves, self.neighbours, strict=True)):
                 numbers = 1 + counted[tree, : len(peers)].sum() - counted[tree]
                 for place, peer in enumerate(peers):

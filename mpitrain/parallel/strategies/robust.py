@@ -28,7 +28,8 @@ class TrimmedMean(Strategy):
     of_own_samples = True
     weighs = "never"  # a faulty replica could claim any number of samples
     traits = Traits(is_robust=True)
-    algorithms, why = "alltoall + allgather", "each rank compares a part"
+    algorithms = "alltoall + allgather"
+    why = "each rank compares a part"
 
     def __init__(
         self,
@@ -50,7 +51,8 @@ class TrimmedMean(Strategy):
         self.hold(updating, seed, dtype)
 
     def step(self, lr: float) -> tuple[Exchanged, bool]:
-        world, arrived = self.world, self.world.now()
+        world = self.world
+        arrived = self.world.now()
         table = rows(world, np.array([*map(float, self.sums), *self.asked]))
         scored = table[table[:, 0] != 0, :2]  # without the replicas that have no targets, and so no loss
         loss_sum, score_sum = len(scored) * self.trimmed(scored) if len(scored) else table[:, :2].sum(axis=0)
@@ -67,7 +69,8 @@ class TrimmedMean(Strategy):
 
         Each rank compares one block, as in a step. Collective.
         """
-        world, xp = self.world, namespace(own)
+        world = self.world
+        xp = namespace(own)
         blocks = xp.zeros((world.size, -(-len(own) // world.size)), own.dtype)
         blocks.reshape(-1)[: len(own)] = own
         kept = self._kept(world.alltoall(blocks.reshape(-1)).reshape(blocks.shape))

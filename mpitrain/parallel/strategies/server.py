@@ -52,7 +52,8 @@ class ParameterServer(OwnModels):
     own_pace = True
     weighs = "exchange"
     traits = Traits(more_vectors=2, keeps_writes=False, shares_optimiser=True)
-    algorithms, why = "parameter server", "each rank at its own pace"
+    algorithms = "parameter server"
+    why = "each rank at its own pace"
 
     def __init__(
         self,
@@ -90,7 +91,8 @@ class ParameterServer(OwnModels):
         weight = self._targets if self.of_own_samples else 1 / self.world.size
         factor = (self._targets * self.replica_weight if self.of_own_samples else 1) / self.update.scale
         clipped = self.update.measure(self.gradients)
-        gradients, header = widened(self.gradients), (math.nan if clipped is None else factor, weight, lr)
+        gradients = widened(self.gradients)
+        header = (math.nan if clipped is None else factor, weight, lr)
         servers = [(self.world.rank + 1 + away) % len(self.parts) for away in range(len(self.parts))]
         with self.exchanging():
             if self._is_stale:

@@ -157,7 +157,7 @@ class ShardedOptimiser(BucketedStrategy):
         cast(summed, self.own_gradients[span])
 
     def _take_earlier_buckets(self) -> int:
-        """In the last backward, take the header and all but the newest bucket. Return the elements summed so far."""
+        """Take the header and all but the newest bucket of the last backward. Return the elements summed so far."""
         if (stop := len(self._under_way) - 1) < 1 or self._header_work is None:
             return 0
         entered = self.world.now()
@@ -269,12 +269,15 @@ class ShardedGradients(ShardedOptimiser):
     def finished(self, unit: str) -> None:
         """Start a bucket if it is complete, and wait for the one before it, whose buffer the next one needs."""
         super().finished(unit)
-        entered, last = self.world.now(), self._header_work is not None
+        entered = self.world.now()
+        last = self._header_work is not None
         if len(self._under_way) < len(self.buckets) or last:
             self._take(len(self._under_way) - 1)
         else:
             self._take(len(self._under_way))
-            self._under_way, self._taken, self._passes = [], 0, self._passes + 1
+            self._under_way = []
+            self._taken = 0
+            self._passes = self._passes + 1
         self.overlapped += self.world.now() - entered
 
     def _keep(self, summed: Array, span: slice) -> None:
@@ -287,7 +290,8 @@ class ShardedGradients(ShardedOptimiser):
 
     def _sum_gradients(self) -> Exchanged:
         exchanged = super()._sum_gradients()
-        self._under_way, self._passes = [], 0
+        self._under_way = []
+        self._passes = 0
         return exchanged
 
 
@@ -330,7 +334,8 @@ class ShardedParameters(ShardedGradients):
         if not self.layout.in_turn:
             return self._gathering(network, 0)
         assert isinstance(network, Sequential)
-        layers, number = dict(network.layers), 0
+        layers = dict(network.layers)
+        number = 0
         for name, layer in reversed(list(network.children().items())):
             if layer.is_trainable():
                 layers[name] = self._told(divided[name]) if name in divided else self._gathering(layer, number)
@@ -375,12 +380,13 @@ class ShardedParameters(ShardedGradients):
         self.overlapped += self.world.now() - entered
 
     def _start(self, number: int) -> list[Work]:
-        piece, own = self.part.pieces[number], self.masters if self.copy is None else self.copy
+        piece = self.part.pieces[number]
+        own = self.masters if self.copy is None else self.copy
         self.values[piece][...] = own[self.part.of(piece)]
         return [self.gathers[number].start()]
 
     def _gather(self) -> None:
-        """They have changed: each is to be asked for again."""
+        """Forget the gathered parameters, which have changed: each is to be gathered again."""
         self._prefetcher.forget()
 
 
@@ -401,8 +407,12 @@ class Prefetcher:
         start: Callable[[int], list[Work]],
         meet: Callable[[], Any] = lambda: None,
     ):
-        self._places, self._stay, self._start, self._meet = places, stay, start, meet
-        self._there, self._coming = set[int](), dict[int, list[Work]]()  # buckets that have memory; their gathers
+        self._places = places
+        self._stay = stay
+        self._start = start
+        self._meet = meet
+        self._there = set[int]()  # the buckets that have memory
+        self._coming = dict[int, list[Work]]()  # their gathers
 
     def need(self, number: int, onwards: int) -> None:
         """Wait for a bucket, and start to gather the one that lies `onwards` from it. A repeated call does nothing."""

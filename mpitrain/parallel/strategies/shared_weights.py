@@ -52,7 +52,8 @@ class SharedWeights(Strategy):
     """
 
     part: Shard
-    algorithms, why = "memory of all ranks", "--weights shared"
+    algorithms = "memory of all ranks"
+    why = "--weights shared"
 
     def __init__(
         self,
@@ -65,7 +66,8 @@ class SharedWeights(Strategy):
     ):
         super().__init__(world, layout)
         dtype = np.dtype(dtype)
-        self.header, self.gradients = world.empty(HEADER, wide(dtype)), world.empty(layout.count, dtype)
+        self.header = world.empty(HEADER, wide(dtype))
+        self.gradients = world.empty(layout.count, dtype)
         self.header[...] = 0
         self._memory = world.empty(layout.count if world.rank == 0 else 0, dtype)  # rank 0's, as long as it lives
         self.values = world.reach(self._memory)[0]
@@ -77,7 +79,8 @@ class SharedWeights(Strategy):
         self.part = Shard((self._own,))
         self.masters = own = self.values[self._own]
         if dtype.itemsize < 4:
-            self.masters, self.copy = np.empty(own.size, np.float32), own
+            self.masters = np.empty(own.size, np.float32)
+            self.copy = own
         drawn(layout, self.part, seed, self.masters)
         self.update = updating(values=self.masters, copy=self.copy, part=self.part, gathered=self.whole)
         self._header_plan = world.plan("allreduce", self.header, op="sum")
@@ -87,7 +90,8 @@ class SharedWeights(Strategy):
         self.header[: 2 + len(self.asked)] = loss_sum, score_sum, *self.asked
 
     def _sum_gradients(self) -> Exchanged:
-        world, arrived = self.world, self.world.now()
+        world = self.world
+        arrived = self.world.now()
         sums = self._header_plan.run()  # all are past their backward
         loss_sum, score_sum, *asked = map(float, sums[: 2 + len(self.asked)])
         ended = world.now()

@@ -67,14 +67,19 @@ class SparseLoCo(FromStart):
         **options: Any,
     ):
         super().__init__(world, layout, updating, **options)
-        self.every, self.outer_lr, self.momentum, self.gamma = every, outer_lr, momentum, gamma
+        self.every = every
+        self.outer_lr = outer_lr
+        self.momentum = momentum
+        self.gamma = gamma
         self._keep_start()
         self.error = np.zeros_like(self.masters)
         share = getattr(compress, "keywords", {}).get("share", SPARSE_SHARE)
         if graph:
             found = outer_graph(graph, world.size, algorithm)
-            self.graph_name, self.collectives = found.name, ("gossip",)
-            self.lead, self.kept = np.zeros_like(self.masters), (*self.kept, "lead", "has_moved")
+            self.graph_name = found.name
+            self.collectives = ("gossip",)
+            self.lead = np.zeros_like(self.masters)
+            self.kept = (*self.kept, "lead", "has_moved")
             share /= self._merge_rounds(found)
         else:
             self.weighs = "exchange"
@@ -87,8 +92,11 @@ class SparseLoCo(FromStart):
         if is_endless(graph):
             expected = "expected a list of graphs with a compressor, and no function: all rounds are merged into one"
             raise UsageError(f"diloco(graph={graph.name}): {expected}", agreed=True)
-        world, rounds = self.world, max(1, rounds_of(graph, self.world.size))
-        self._weights, self._hearing, messages = defaultdict[int, float](float), set[int](), 0
+        world = self.world
+        rounds = max(1, rounds_of(graph, self.world.size))
+        self._weights = defaultdict[int, float](float)
+        self._hearing = set[int]()
+        messages = 0
         for number in range(rounds):
             heard, hearing = neighbours_of(graph.with_given(round=number), world.rank, world.size)
             for peer, weight in heard.items():
@@ -138,7 +146,8 @@ class SparseLoCo(FromStart):
             self.lead += self.start
             self.start[...] = sum(weight * shown for weight, shown in self._exchanged(self.lead))
             self.lead -= self.start
-        self._may_differ, self.has_moved = False, 0
+        self._may_differ = False
+        self.has_moved = 0
 
     def _exchanged(self, own: Array) -> list[tuple[float, Array]]:
         """Send an array to the neighbours. Return theirs and this one, each with its weight."""

@@ -106,7 +106,9 @@ class Planning(NamedTuple):
 
     def _freedom(self) -> Freedom:
         """Return what the options leave open."""
-        options, parts, usual = self.run.options, self.run.options.parts, Freedom()
+        options = self.run.options
+        parts = self.run.options.parts
+        usual = Freedom()
 
         def allows(sides: Sides) -> bool:
             """Ask the rules about the mesh alone: the planner chooses a sharding and a schedule that go with it."""
@@ -177,7 +179,9 @@ def with_chosen_mesh(world: World, run: Description, given: Ingredients, has_wei
     Raises:
         UsageError: On all ranks, if nothing fits.
     """
-    options, samples, is_real = run.options, given.samples, world.engine != "virtual"
+    options = run.options
+    samples = given.samples
+    is_real = world.engine != "virtual"
     limit, limited_by = _limit(world, options, given.device)
     ranks_per_node = int(world.allreduce(np.array([world.node_size]), "max")[0])
 

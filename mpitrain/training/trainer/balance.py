@@ -45,7 +45,8 @@ class BySpeed(Dealing):
         self._speeds = speeds
 
     def _borders(self, count: int) -> np.ndarray:
-        counts, within = apportioned(count, self._speeds)[:, None], self.places // len(self._speeds)
+        counts = apportioned(count, self._speeds)[:, None]
+        within = self.places // len(self._speeds)
         starts = np.cumsum(counts, axis=0) - counts + np.arange(within) * counts // within
         return np.append(starts, count)
 
@@ -56,7 +57,8 @@ class BalancedPasses(Passes):
     def __init__(self, *arguments: Any):
         super().__init__(*arguments)
         self._dealing: Dealing | None = None
-        self._round, self._steps = FIRST_ROUND, 0  # its length, and how much of it is over
+        self._round = FIRST_ROUND  # its length in steps
+        self._steps = 0  # of this round so far
         self._seconds: list[float] = []  # for a sample, in each step of this round
 
     def deal(self, samples: Any, ignored: int | None) -> Batches:
@@ -89,7 +91,8 @@ class BalancedPasses(Passes):
         seconds = np.zeros(self.mesh.sides["data"])
         seconds[self.mesh.at["data"]] = median_low(self._seconds or [0.0])
         seconds = np.asarray(self.world.allreduce(seconds, "max"))  # a replica is as fast as its slowest rank
-        self._steps, self._seconds = 0, []
+        self._steps = 0
+        self._seconds = []
         if not seconds.any():
             return
         seconds[seconds == 0] = seconds.max()  # there are fewer samples than replicas

@@ -101,7 +101,8 @@ class BaseTrainer(FixedArguments, ABC):
     """
 
     def __init__(self, world: World, learners: Mapping[str, BoundLearner]):
-        self.world, self._learners = world, learners
+        self.world = world
+        self._learners = learners
         self._main = next(learner for learner in learners.values() if learner.learns)
         self.resources = Resources(*(learner.resources.close for learner in learners.values()))
         self._products = Products(self._main.precision)
@@ -189,7 +190,8 @@ class BaseTrainer(FixedArguments, ABC):
     def _driven_by_fit(self) -> Iterator[None]:
         """Watch no longer between all steps while this lasts, unless a subclass may write there. Collective."""
         self._end_watch()
-        was_left, self._is_fitting = self._is_left_to_program, True
+        was_left = self._is_left_to_program
+        self._is_fitting = True
         self._is_left_to_program = was_left and not is_ours(type(self))
         try:
             self._settle_writes()
@@ -198,21 +200,38 @@ class BaseTrainer(FixedArguments, ABC):
             if self.is_ahead and self.world.size == 1:  # several ranks cannot go on after an error
                 with suppress(Exception):
                     self._catch_up()
-            self._is_left_to_program, self._is_fitting, self._was_fitted = was_left, False, True
+            self._is_left_to_program = was_left
+            self._is_fitting = False
+            self._was_fitted = True
             if was_left:  # after an error, other ranks may not come here
                 self._watch_writes(meets=sys.exception() is None)
 
     def _connect(self) -> None:
         """Take over what the learners have, after these have got their parts or other samples."""
-        main, learners = self._main, self._learners.values()
-        self.model, self.options = main.model, main.options
-        self.seed, self.precision = main.seed, main.precision
-        self.mesh, self.together, self.device = main.mesh, main.together, main.device
-        self.passes, self.replica, self.strategy, self.update = main.passes, main.replica, main.strategy, main.update
-        self.partition, self.layout = main.partition, main.layout
-        self.samples, self.shown, self.form, self.scaling = main.samples, main.shown, main.form, main.scaling
-        self.task, self.batches, self.positions = main.task, main.batches, main.positions
-        self.global_batch, self.steps_an_epoch = main.global_batch, main.steps_an_epoch
+        main = self._main
+        learners = self._learners.values()
+        self.model = main.model
+        self.options = main.options
+        self.seed = main.seed
+        self.precision = main.precision
+        self.mesh = main.mesh
+        self.together = main.together
+        self.device = main.device
+        self.passes = main.passes
+        self.replica = main.replica
+        self.strategy = main.strategy
+        self.update = main.update
+        self.partition = main.partition
+        self.layout = main.layout
+        self.samples = main.samples
+        self.shown = main.shown
+        self.form = main.form
+        self.scaling = main.scaling
+        self.task = main.task
+        self.batches = main.batches
+        self.positions = main.positions
+        self.global_batch = main.global_batch
+        self.steps_an_epoch = main.steps_an_epoch
         self.frozen = frozenset(
             name for one in learners for name in (one.frozen if one.learns else one.layout.parameters)
         )

@@ -51,7 +51,8 @@ class BoundLearner(LearnerState):
     between_jobs: Maker | None = None  # in a joined run: the strategy by which its jobs meet
 
     def __init__(self, world: World, run: Description, given: Ingredients):
-        self.world, self.resources = world, Resources()
+        self.world = world
+        self.resources = Resources()
         self._asked = run.options
         self.traffic = Traffic()
         self.attributes = LayerAttributes(given.model)
@@ -60,9 +61,14 @@ class BoundLearner(LearnerState):
 
     def _set_up(self, run: Description, given: Ingredients) -> None:
         parts = assemble(self.world, run, given, self.traffic)
-        run, given, self.split_at_start = parts.run, parts.given, self.split_at_start or parts.split
-        self.passes, self.positions, self.together = parts.passes, parts.positions, parts.passes.together
-        self.given, self.rate = given._replace(samples=None, initial=None), given.lr
+        run = parts.run
+        given = parts.given
+        self.split_at_start = self.split_at_start or parts.split
+        self.passes = parts.passes
+        self.positions = parts.positions
+        self.together = parts.passes.together
+        self.given = given._replace(samples=None, initial=None)
+        self.rate = given.lr
         self.passes.clock.slowdown = float(given.slowdown)
         self._hold(run, given.model, self.passes.mesh, self.passes.replica, self.passes.strategy)
         is_alike = self.strategy.alike and not self.passes.has_own_pace
@@ -122,7 +128,8 @@ class BoundLearner(LearnerState):
     def take(self, samples: Any, shown: tuple[float, ...]) -> None:
         """Train on these `samples` from now on."""
         task = self.given.task
-        self.samples, self.shown = samples, shown
+        self.samples = samples
+        self.shown = shown
         self.batches = self.passes.deal(samples, task.ignored_label)
         self.replica.slab = self.batches.slab
         if task._loss.sees_whole_batch:
@@ -133,7 +140,8 @@ class BoundLearner(LearnerState):
 
             self.executor = LineSearch(self.passes, self.batches, self.unused)
         self.task = task_for(task, samples).per_number(self.batches.numbers_in_prediction)
-        self.global_batch, self.steps_an_epoch = self.batches.global_batch, self.batches.steps_an_epoch
+        self.global_batch = self.batches.global_batch
+        self.steps_an_epoch = self.batches.steps_an_epoch
         described = all(hasattr(samples, name) for name in ("kind", "shape", "classes"))
         self.form = Form.of(samples) if described else None
         self.scaling = Scaling.of(self.form, schema_in(samples))
@@ -154,7 +162,9 @@ class BoundLearner(LearnerState):
 
     def lr(self, step: int) -> float:
         """Return the learning rate of a `step`, from 0. A program's function may count its calls: ask once a step."""
-        lr, steps, options = self.rate, self.batches.steps, self.options
+        lr = self.rate
+        steps = self.batches.steps
+        options = self.options
         if callable(lr):
             return lr(step, steps)
         warmup = min(options.warmup_steps or 0, steps // 2)

@@ -56,7 +56,8 @@ READS_CALL = (
     "that a callback sets"
 )
 
-TOLERANCE, HALF_TOLERANCE = 1e-5, 2e-3
+TOLERANCE = 1e-5
+HALF_TOLERANCE = 2e-3
 """By how much of its size a graph's loss or gradient may differ from a plain pass: some kernels add in any order."""
 
 
@@ -134,10 +135,13 @@ class GraphedPasses(Passes):
         self._step = step
         if not self.is_undisturbed:
             self._follow_settings(step)
-        scale, weight = self.scale(counted), self._factor(counted) / (counted.samples or 1)
-        summands, last = Summands(), batches.microbatches - 1
+        scale = self.scale(counted)
+        weight = self._factor(counted) / (counted.samples or 1)
+        summands = Summands()
+        last = batches.microbatches - 1
         for number in range(last + 1):
-            (batch, moves), (samples, counts) = feed.take(step, number), batches.dealt(step, number)
+            batch, moves = feed.take(step, number)
+            samples, counts = batches.dealt(step, number)
             if self._classes:
                 self.replica.check_labels(batch, self._classes)
             is_masked = not batches.fixed and _has_masked_scale(batch, counted, batches.predictions)
@@ -236,9 +240,11 @@ class GraphedPasses(Passes):
         given: Given,
     ) -> tuple[Any, Summands]:
         """Do all between a microbatch and its gradients, and the `update` if any. Return its loss, and its terms."""
-        replica, graphs = self.replica, self.graphs
+        replica = self.replica
+        graphs = self.graphs
         batch = given.batch._replace(inputs=feed.inputs(given.batch.inputs, given.counters[1:], given.moves))
-        size, heard_calls = replica.work(len(batch.targets), batch.mask), list[tuple[Any, bool, bool]]()
+        size = replica.work(len(batch.targets), batch.mask)
+        heard_calls = list[tuple[Any, bool, bool]]()
         self.guard.settings = None
 
         def add_heard(layer: Any, is_backward: bool, sums: Array, recomputing: bool = False) -> Array:
@@ -338,7 +344,8 @@ def _masked_loss(replica: Replica, output: Any, batch: Batch, scale: Array) -> S
 
     The first prediction that counts takes the place of each that does not. Its share of the sums is then subtracted.
     """
-    xp, (outputs, nested) = namespace(scale), flattened(output)
+    xp = namespace(scale)
+    outputs, nested = flattened(output)
     counted = xp.ones(len(batch.targets), bool) if batch.target_mask is None else batch.target_mask
     for one in outputs:
         check_outputs(one.shape, counted)

@@ -50,20 +50,26 @@ class GossipedStatistics:
     """
 
     def __init__(self, layers: Sequence[Any], strategy: Any, microbatches: int, buffers: Array):
-        self._layers, self._update, self._places, end = layers, strategy.update, dict[str, Places](), 0
+        self._layers = layers
+        self._update = strategy.update
+        self._places = dict[str, Places]()
+        end = 0
         for layer in layers:
             edges = (end + np.cumsum([0, 1 + 2 * layer.channels, *np.multiply(layer.channels, [2, 1, 1])])).tolist()
-            self._places[layer.path], end = Places(*map(slice, edges, edges[1:])), edges[-1]
+            self._places[layer.path] = Places(*map(slice, edges, edges[1:]))
+            end = edges[-1]
         self._message = strategy.carry_statistics(end)
         self._heard = self._message.copy()  # it keeps its memory, which a CUDA graph reads
-        in_message, in_buffers = list[int](), list[int]()
+        in_message = list[int]()
+        in_buffers = list[int]()
         for layer, name in product(layers, ("mean", "variance")):
             place = getattr(self._places[layer.path], name)
             first = (address(layer.running[name]) - address(buffers)) // buffers.itemsize
             in_message += range(place.start, place.stop)
             in_buffers += range(first, first + layer.channels)
         self._in_message, self._in_buffers = namespace(buffers).asarray([in_message, in_buffers], np.int64)
-        self._buffers, self._microbatches = buffers, microbatches
+        self._buffers = buffers
+        self._microbatches = microbatches
         self._calls = Counter[tuple[str, bool]]()  # in this step, by layer and direction
 
     def begin(self) -> None:
@@ -78,7 +84,8 @@ class GossipedStatistics:
 
     def with_heard(self, layer: Any, is_backward: bool, sums: Array) -> Array:
         """Do the device's part of `add_heard`, which a CUDA graph can record."""
-        places, xp = self._places[layer.path], namespace(sums)
+        places = self._places[layer.path]
+        xp = namespace(sums)
         place, scale = (places.backward, self._update.scale) if is_backward else (places.forward, 1.0)
         total = sums + scale * self._heard[place]
         self._message[place] = xp.where(xp.isfinite(total), total / scale, self._message[place])  # fp16 overflows

@@ -67,12 +67,14 @@ class Uploads:
     """Copies arrays of the host to `Inputs` on the device `xp`. The host does not wait for that."""
 
     def __init__(self, xp: Any):
-        self._xp, self._stream = xp, xp.cuda.Stream(non_blocking=True)
+        self._xp = xp
+        self._stream = xp.cuda.Stream(non_blocking=True)
         self._pinned: deque[tuple[Any, np.ndarray]] = deque()  # each is read until its event; the oldest first
 
     def send(self, arrays: Sequence[Any], inputs: Inputs) -> None:
         """Give `inputs` these `arrays` in the order of the current stream."""
-        current, nbytes = self._xp.cuda.get_current_stream(), inputs.block.size
+        current = self._xp.cuda.get_current_stream()
+        nbytes = inputs.block.size
         memory = self._pinned.popleft()[1] if self._pinned and self._pinned[0][0].done else None
         if memory is None or memory.size < nbytes:
             memory = np.frombuffer(self._xp.cuda.alloc_pinned_memory(nbytes), np.uint8)
@@ -121,9 +123,12 @@ class Graphs:
     """
 
     def __init__(self, device: Device, side_by_side: bool = False, spare: int | None = None):
-        self._device, self._side_by_side, self._spare = device, side_by_side, spare
+        self._device = device
+        self._side_by_side = side_by_side
+        self._spare = spare
         self.failure = ""
-        self._stream, self._uploads = device.xp.cuda.Stream(non_blocking=True), Uploads(device.xp)
+        self._stream = device.xp.cuda.Stream(non_blocking=True)
+        self._uploads = Uploads(device.xp)
         self._is_aside = False  # a graph was launched in that stream, and is not yet joined
         self._is_silent = False  # actions are omitted
         self._actions: list[Action] = []  # of the work that runs in Python now, since its last cut
@@ -166,7 +171,8 @@ class Graphs:
             if len(self._recorded) >= KEPT:
                 oldest = next(iter(self._recorded))
                 del self._recorded[oldest], self._plans[oldest]
-            self._recorded[kind], self._plans[kind] = None, {}
+            self._recorded[kind] = None
+            self._plans[kind] = {}
             return self._run_plainly(kind, work, given)
         elif (recorded := self._record(kind, work, given)) is None:
             return self.run(work, given, constants)
@@ -229,7 +235,8 @@ class Graphs:
 
     def _record(self, kind: Any, work: Work, given: Any) -> Recorded | None:
         """Record some work, and do it. Return None, with nothing done, if it has to run plainly."""
-        xp, (arrays, nested) = self._device.xp, flattened(given)
+        xp = self._device.xp
+        arrays, nested = flattened(given)
         is_emulated = self._device.name == "emulated"  # which does the work while it records
         try:
             # What the plain work has left in the default pool is about what its graphs will take.
@@ -254,7 +261,8 @@ class Graphs:
 
     def _execute(self, work: Callable[[], Any], plans: dict[Any, Any], records: bool) -> tuple[list[Part], Any]:
         """Run the Python of some work in the stream that records. Return its parts, and its result."""
-        parts, inside = list[Part](), ExitStack()
+        parts = list[Part]()
+        inside = ExitStack()
 
         def begin() -> None:
             self._actions = []
@@ -279,7 +287,8 @@ class Graphs:
                 results = work()
                 end()
         finally:
-            self.cut, self._actions = _nothing, []
+            self.cut = _nothing
+            self._actions = []
         return parts, results
 
     @contextmanager
@@ -313,7 +322,8 @@ class Graphs:
 
     def make_room(self) -> None:
         """Drop the graphs unless a pass fits beside them: it may need as much again. They are recorded anew."""
-        xp, needed = self._device.xp, self._pool.total_bytes()
+        xp = self._device.xp
+        needed = self._pool.total_bytes()
         if needed and xp.cuda.runtime.memGetInfo()[0] + xp.get_default_memory_pool().free_bytes() < needed:
             self._forget()
 
@@ -371,11 +381,13 @@ def _keeping_plans(device: Device, plans: dict[Any, Any]) -> Iterator[None]:
         yield
         return
     cache = device.xp.fft.config.get_plan_cache()
-    count, nbytes = cache.get_size(), cache.get_memsize()
+    count = cache.get_size()
+    nbytes = cache.get_memsize()
     cache.set_size(-1)
     cache.set_memsize(-1)
     core = device.xp._core
-    accelerators, nvmath = core.get_routine_accelerators(), getattr(core._accelerator, "ACCELERATOR_NVMATH", None)
+    accelerators = core.get_routine_accelerators()
+    nvmath = getattr(core._accelerator, "ACCELERATOR_NVMATH", None)
     core.set_routine_accelerators([one for one in accelerators if one != nvmath])
     try:
         for key, plan in plans.items():

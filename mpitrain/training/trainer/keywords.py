@@ -136,7 +136,8 @@ def translated(
     options = run.options
     if keywords["decays"] not in (None, "all", "weights"):
         raise UsageError(f"decays={keywords['decays']!r}: expected 'all' or 'weights'")
-    mesh, optimiser = keywords["mesh"], keywords["optimiser"]
+    mesh = keywords["mesh"]
+    optimiser = keywords["optimiser"]
     given = Ingredients(
         model,
         _weighted(task, keywords.get("class_weights")),
@@ -165,7 +166,8 @@ def _options(keywords: Mapping[str, Any], samples: Any, ranks: int) -> Options:
         raise UsageError(f"compress={values['compress']!r}: expected a word such as 'bf16' or 'topk(share=0.01)'")
     if not isinstance(keywords["algorithm"], str | Algorithm | None):
         raise UsageError(f"algorithm={keywords['algorithm']!r}: expected a word such as 'ring', or an Algorithm")
-    freeze, mesh = values["freeze"] or (), values["mesh"]
+    freeze = values["freeze"] or ()
+    mesh = values["mesh"]
     values |= {
         "data": name_of(samples),
         "lr": None if callable(values["lr"]) else values["lr"],
@@ -233,7 +235,9 @@ def _weighted(task: Task, class_weights: Any) -> Task:
 
 def _strategy(world: World, keywords: Mapping[str, Any], asked: Options) -> tuple[Maker, Description]:
     """Return what makes the strategy, with its algorithm and its compressor; and the description that says so."""
-    making, options, algorithm = keywords["strategy"], asked, keywords["algorithm"]
+    making = keywords["strategy"]
+    options = asked
+    algorithm = keywords["algorithm"]
     exchange = {name: getattr(asked, name) for name in OF_THE_EXCHANGE if getattr(asked, name) != IN_GROUPS[name]}
     if not isinstance(algorithm, str | None):
         exchange["algorithm"] = algorithm
@@ -257,7 +261,8 @@ def _strategy(world: World, keywords: Mapping[str, Any], asked: Options) -> tupl
 
 def _with_object(options: Options, making: Maker) -> Options:
     """Return the options with the words that a strategy's class stands for, so that the same rules hold for it."""
-    kind, arguments = making.kind, making.arguments
+    kind = making.kind
+    arguments = making.arguments
     found: dict[str, Any] = {}
     if shard := next((shard for shard, one in SHARDED.items() if one is kind), None):
         found["shard"] = shard

@@ -75,8 +75,11 @@ class Learner:
             raise TypeError(f"Learner({unused[0]}=...): expected an optimiser with it, such as 'adam'")
         if optimiser is not None and lr is None:
             raise TypeError("Learner() needs the argument lr with an optimiser: a number, or a function of the step")
-        self.network, self.optimiser, self.lr = network, optimiser, lr
-        self.initial, self.reinitialise = initial_weights(initial, init_weights), reinitialise
+        self.network = network
+        self.optimiser = optimiser
+        self.lr = lr
+        self.initial = initial_weights(initial, init_weights)
+        self.reinitialise = reinitialise
         self.optimisation = Optimisation(**options)
 
     def __setattr__(self, name: str, value: Any) -> None:

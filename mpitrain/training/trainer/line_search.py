@@ -135,12 +135,14 @@ class LineSearch(Executor):
 
     def _pass(self, held: HeldBatches, step: int, counted: Totals) -> Passed:
         """Compute the loss and the summed gradients at the present weights. Running statistics stay as they are."""
-        passes, buffers = self.passes, self.passes.replica.buffers
+        passes = self.passes
+        buffers = self.passes.replica.buffers
         before = buffers.copy()
         passes.forward_and_backward(cast(Batches, held), step, counted)
         self._await_passes()
         exchanged = passes.summed(self.strategy._sum_gradients())
-        terms, after = passes.loss_terms(counted.samples), buffers.copy()
+        terms = passes.loss_terms(counted.samples)
+        after = buffers.copy()
         buffers[...] = before
         return Passed(exchanged.loss_sum / (counted.targets or 1) + sum(terms.values()), exchanged, terms, after)
 

@@ -18,8 +18,10 @@ class OwnPace(Passes):
 
     def __init__(self, *arguments: Any):
         super().__init__(*arguments)
-        self._queue, self._asked = WorkQueue(self.world), np.zeros(len(NOTHING))
-        self._first, self._taken = 0, 0  # the step at which the count began, and this rank's steps since
+        self._queue = WorkQueue(self.world)
+        self._asked = np.zeros(len(NOTHING))
+        self._first = 0  # the step at which the count began
+        self._taken = 0  # this rank's steps since
 
     def deal(self, samples: Any, ignored: int | None) -> Batches:
         self._batches = super().deal(samples, ignored)
@@ -28,7 +30,8 @@ class OwnPace(Passes):
 
     def continue_at(self, done: int) -> None:
         self._queue.begin(done * self.world.size)
-        self._first, self._taken = done, 0
+        self._first = done
+        self._taken = 0
 
     def next_step(self, done: int, asked: tuple[float, ...]) -> int | Meeting:
         """Draw the next batch, whose samples this rank then has. If none is left, or any rank has `asked` for

@@ -73,8 +73,12 @@ class Passes:
     is_reproducible = False  # it is a `ReproduciblePasses`
 
     def __init__(self, options: Options, mesh: Mesh, replica: Replica, strategy: Strategy):
-        self.options, self.mesh, self.replica, self.strategy = options, mesh, replica, strategy
-        self.world, self.partition = mesh.world, replica.partition
+        self.options = options
+        self.mesh = mesh
+        self.replica = replica
+        self.strategy = strategy
+        self.world = mesh.world
+        self.partition = replica.partition
         self.together = mesh[INSIDE] if strategy.of_own_samples else mesh.world
         self._one_model = self.world if strategy.alike else mesh[INSIDE]
         sharing = mesh[OWN_SAMPLES if strategy.alike else OWN_SAMPLES[1:]]
@@ -84,7 +88,8 @@ class Passes:
         self.replay: Replay | None = None
         self.gradients = self._accumulator()
         self.own_sums: tuple[Any, Any] = 0.0, 0.0
-        self.flops, self.clock = 0.0, StepClock(self.world, strategy, self.partition.stage)
+        self.flops = 0.0
+        self.clock = StepClock(self.world, strategy, self.partition.stage)
         self.has_skipped = False
         self._sum_weight: float = 1  # of this replica's loss and score in this step, in the sums of all replicas
         self._is_repeating = False  # then nobody hears of the loss, or counts operations
@@ -135,7 +140,8 @@ class Passes:
     def forward_and_backward(self, batches: Batches, step: int, counted: Totals) -> None:
         """Compute the gradients of the mean loss over the `counted` targets. Buckets go out meanwhile."""
         self.make_room()
-        replica, numbers = self.replica, range(batches.microbatches)
+        replica = self.replica
+        numbers = range(batches.microbatches)
         scale = self.scale(counted)
         predictions = batches.predictions if self.partition.ring is None else None
         is_probed = self.probe.is_due and batches.global_batch != 1 and not self._is_repeating
@@ -287,7 +293,8 @@ class Passes:
         self, batches: Batches, step: int, number: int, counted: Totals, finish: Callable[[Any, Batch, Call], Scored]
     ) -> Microbatch:
         """Return a microbatch of a step, whose loss is what `finish` returns."""
-        replica, (samples, counts) = self.replica, batches.dealt(step, number)
+        replica = self.replica
+        samples, counts = batches.dealt(step, number)
         read = partial(batches.take, step, number)
         if replica.skips_unused and not batches.fixed:  # such batches are read when their step begins
             self.has_skipped |= not all(mask is None or mask.all() for mask in read()[2:])
@@ -296,7 +303,8 @@ class Passes:
         call = self.make_call(True, self.options.seed, step, samples, reduce, counts=counts, sample_weight=weight)
         if self.statistics is not None:
             call = call._replace(add_heard=self._add_heard)
-        finished, accumulate = partial(self._note_unit, number), self.gradients.accumulate(number)
+        finished = partial(self._note_unit, number)
+        accumulate = self.gradients.accumulate(number)
         return replica.microbatch(
             read, call, finish, self.computed, not batches.fixed, finished=finished, accumulate=accumulate
         )
@@ -353,7 +361,8 @@ class Passes:
         """
         if self.partition.complete:
             return exchanged
-        strategy, between = self.strategy, self.strategy._between_replicas
+        strategy = self.strategy
+        between = self.strategy._between_replicas
         summing = self.world if strategy.alike else self.together
         own = self._weighted(*map(float, self.own_sums))
         loss, score, *answered = map(float, summing.allreduce(np.array([*own, *strategy.asked])))

@@ -131,7 +131,10 @@ class Replay:
     """
 
     def __init__(self, replica: Replica, gradients: np.ndarray, rank: int, is_asked: bool):
-        self._replica, self._gradients, self._rank, self._is_asked = replica, gradients, rank, is_asked
+        self._replica = replica
+        self._gradients = gradients
+        self._rank = rank
+        self._is_asked = is_asked
         self.replayed = 0
         self.is_on = True
         self.guard = Guard(replica)
@@ -206,7 +209,9 @@ class Replay:
         del self.reports.microbatch
 
     def _replay_or_run(self, microbatch: Microbatch, step: int, scale: float, changed: str) -> None:
-        x, call, is_taped = microbatch.inputs(), microbatch.call, self._replica.objective.is_taped
+        x = microbatch.inputs()
+        call = microbatch.call
+        is_taped = self._replica.objective.is_taped
         arrays = [x] if type(x) is np.ndarray else flattened(x)[0]
         targets = None
         is_masked = call.mask is not None
@@ -223,7 +228,8 @@ class Replay:
                 return self._run_pass(x, targets, call)
             return self._capture(kind, step, x, targets, call)
         inputs = [*arrays, step, call.samples]
-        kept.used, kept.unchecked = step, None
+        kept.used = step
+        kept.unchecked = None
         check = partial(self._check, kept.record, inputs, partial(self._run_pass, x, targets, call))
         if changed or step >= kept.due:
             kept.due = next_check(step)
@@ -239,7 +245,8 @@ class Replay:
 
     def _run_pass(self, x: Any, targets: Any, call: Call) -> None:
         """Run the forward, the loss and the backward of the present microbatch, in a capture or plainly."""
-        reports, microbatch = self.reports, self.reports.microbatch
+        reports = self.reports
+        microbatch = self.reports.microbatch
         model = for_capture(self._replica.partition.stage.parts[0])
         kept = list(model.forward(x, call))  # in a list, so that the layers alone hold these, and can free them early
         if targets is None:
@@ -274,7 +281,8 @@ class Replay:
         """Run a pass on proxies, and keep its record."""
         if self._arena is None:
             self._arena = np.empty(SHARED_BYTES, np.uint8)
-        capture, settings = Capture(), self.guard.present()
+        capture = Capture()
+        settings = self.guard.present()
         x, targets = mapped(lambda one: one if one is None else capture.given(one), (x, targets))
         call = call._replace(step=capture.given(step), samples=capture.given(call.samples))
         calls = _calls_of_worlds(settings)
@@ -299,7 +307,8 @@ class Replay:
         records = [*(one.record for one in self.records.values()), new]
         built = {key: size for one in records for key, size in one.constants.items() if key not in settings.reached}
         if sum(built.values()) <= SPARE_BYTES + max(one.peak_bytes for one in records) / 50:
-            self.records[kind], self.guard.settings = Kept(new, used=step, due=step), settings
+            self.records[kind] = Kept(new, used=step, due=step)
+            self.guard.settings = settings
         elif self.records:
             self._seen[kind] = -CHECK_EVERY
         else:

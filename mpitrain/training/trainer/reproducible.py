@@ -53,7 +53,8 @@ def prepare(world: World, run: Description) -> None:
         )
     limit_blas_threads(1)  # its bits change with its threads
     if world.rank == 0:
-        given, parts = run.given("reproducible"), options.parts
+        given = run.given("reproducible")
+        parts = options.parts
         if (options.microbatches or 1) > 1:
             logger.warning(
                 "%s: %s is not used: each of the %d parts is a microbatch", given, run.given("microbatches"), parts
@@ -74,8 +75,11 @@ def algorithm_for(strategy: Maker, mesh: Mesh, layout: Layout, side: str = "data
 
     `layout` is that of the whole network: all stages of a pipeline need the same tree. Collective.
     """
-    kind, options, world = strategy.kind, strategy.arguments, mesh[side]
-    collective, asked = kind.collectives[0], options.get("algorithm", "auto")
+    kind = strategy.kind
+    options = strategy.arguments
+    world = mesh[side]
+    collective = kind.collectives[0]
+    asked = options.get("algorithm", "auto")
     if asked != "auto":
         tree_of([_found(collective, asked)], world, kind, asked)
         return {"algorithm": asked}
@@ -147,21 +151,26 @@ class ReproduciblePasses(Passes):
     def __init__(self, *arguments: Any, making: Maker):
         self._making = making
         super().__init__(*arguments)
-        self.turns, self._buffers = self.gradients.turns, self.replica.buffers
+        self.turns = self.gradients.turns
+        self._buffers = self.replica.buffers
         self.instruction_set = _arithmetic(self.options.precision)
         self._before = self._buffers.copy()
         self._sums: dict[int, Any] = {}
         self._moves: dict[int, Any] = {}
 
     def _accumulator(self) -> TreeAccumulator | ShardedTreeAccumulator:
-        strategy, partition, parts = self.strategy, self.partition, self.options.parts or 1
+        strategy = self.strategy
+        partition = self.partition
+        parts = self.options.parts or 1
         if isinstance(strategy, Hybrid):
             makers = self._making.arguments
             inner = _tree_of_strategy(strategy.inner, makers["inner"])
             outer = _tree_of_strategy(strategy.outer, makers["outer"])
             home = homes_of(outer, range(parts))[self.mesh.at["data"]]
         else:
-            inner, outer, home = _tree_of_strategy(strategy, self._making), 0, range(parts)
+            inner = _tree_of_strategy(strategy, self._making)
+            outer = 0
+            home = range(parts)
         if not strategy.keeps_gradients:
             return ShardedTreeAccumulator(partition, strategy, inner, parts, home)
         multiple = partition.stage.world.size if len(partition.stage.parts) > 1 else 1
@@ -174,7 +183,9 @@ class ReproduciblePasses(Passes):
         """Let batch norm see each part alone."""
 
     def _run_microbatches(self, microbatches: list[Microbatch], step: int, counted: Totals) -> None:
-        self._sums, self._moves, self._before[...] = {}, {}, self._buffers
+        self._sums = {}
+        self._moves = {}
+        self._before[...] = self._buffers
         turns = zip(microbatches, self.turns.own, strict=True)
         watched = [self._watched(one, part, counted.samples) for one, part in turns]
         super()._run_microbatches(watched, step, counted)

@@ -83,7 +83,8 @@ def load_saved(
     and none has saved stays as it is, except that a copy of the initial weights becomes one of the saved weights.
     `marks` are the names of those that its checkpoint has: see `Weights.marks`. `run` is its description.
     """
-    numbers, left = saved.broadcast(trainer.world, (*OF_THE_RUN, DEAL)), set[str]()
+    numbers = saved.broadcast(trainer.world, (*OF_THE_RUN, DEAL))
+    left = set[str]()
     for name in OF_THE_RUN:
         if numbers.get(name, np.empty(0)).shape != ():
             raise UsageError(f"the saved state has no {name}; {OLDER}", agreed=True)
@@ -96,7 +97,8 @@ def load_saved(
         one.attributes.load(own, numbers["done"].item())
         take_marks(one.model, weights)
         copy_marks(one.model, one.partition.model)
-    trainer.done, trainer.last_loss = numbers["done"].item(), numbers["last_loss"].item()
+    trainer.done = numbers["done"].item()
+    trainer.last_loss = numbers["last_loss"].item()
     return sorted(left)
 
 

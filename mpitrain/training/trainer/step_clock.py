@@ -18,13 +18,17 @@ class StepClock:
     """
 
     def __init__(self, world: World, strategy: Strategy, stage: PipelineStage):
-        self.world, self._strategy, self._stage = world, strategy, stage
+        self.world = world
+        self._strategy = strategy
+        self._stage = stage
         self.begun = self.summing = self._slept = 0.0
         self.slowdown = 1.0
 
     def begin(self) -> None:
         """Begin a step."""
-        self.begun, self.summing, self._slept = self.world.now(), 0.0, 0.0
+        self.begun = self.world.now()
+        self.summing = 0.0
+        self._slept = 0.0
 
     def timed(self, summing: Callable[..., Any]) -> Callable[..., Any]:
         """Return the same function, whose time counts as `summing`."""

@@ -115,9 +115,12 @@ class StepLearner(BoundLearner):
         samples: Any,
         keywords: Mapping[str, Any],
     ):
-        self.name, self.network, self._learns = name, learner.network, learner.optimiser is not None
+        self.name = name
+        self.network = learner.network
+        self._learns = learner.optimiser is not None
         self._last_loss = math.nan
-        self.learner, self._known_rate = learner, learner.lr
+        self.learner = learner
+        self._known_rate = learner.lr
         own = learner.optimisation
         join_attributes(world, self.network)
         try:  # on the network itself, so that errors have the names that the program knows
@@ -166,7 +169,9 @@ class StepLearner(BoundLearner):
         self, loss: Callable[..., Array], arguments: tuple[Any, ...], call: Call, samples: int, lr: float
     ) -> Learnt:
         """Update the network by the mean of a loss over the global batch, which has so many `samples`. Collective."""
-        strategy, accumulator, objective = self.strategy, self.passes.gradients, self.partition.stage.parts[0]
+        strategy = self.strategy
+        accumulator = self.passes.gradients
+        objective = self.partition.stage.parts[0]
         assert call.samples is not None
         strategy.begin(call.step)
         if fault := self._probe.couples(loss, arguments, call, samples, partial(self._try_loss, loss)):
@@ -234,7 +239,8 @@ class StepLearner(BoundLearner):
             raise refusal(f"{self.name}.follow: {self.name} has an optimiser, expected a Learner without one")
         self.adopt_writes()
         leader.adopt_writes()
-        own, theirs = self._arrays(), leader._arrays()
+        own = self._arrays()
+        theirs = leader._arrays()
         for name in own | theirs:
             shapes = [f"shape {one[name].shape}" if name in one else "none" for one in (own, theirs)]
             if shapes[0] != shapes[1]:
@@ -254,7 +260,8 @@ class StepLearner(BoundLearner):
 
     def _arrays(self) -> dict[str, Array]:
         """Return the parameters in full precision, and the buffers, by their names in the network. Collective."""
-        layout, replica = self.partition.layout, self.replica
+        layout = self.partition.layout
+        replica = self.replica
         masters = self.strategy.whole(self.strategy.masters, slice(0, layout.count))
         found = layout.named(masters) | self.partition.frozen.named(replica.frozen)
         return {name.partition(".")[2]: one for name, one in (found | layout.named_buffers(replica.buffers)).items()}

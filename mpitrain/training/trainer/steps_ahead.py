@@ -60,7 +60,8 @@ class RecordedUpdate:
         self._xp = xp = passes.replica.device.xp
         self.joins_pass = joins_pass
         self.kind: tuple[Any, ...] = ()
-        self.results, self._alive = xp.zeros(2 + IN_HEADER, np.float64), xp.ones(1, np.int32)
+        self.results = xp.zeros(2 + IN_HEADER, np.float64)
+        self._alive = xp.ones(1, np.int32)
         self.marks: list[Any] = []
         self._good_buffers = self._buffers.copy()  # after the last step that has updated
         self._postponed = Postponed()
@@ -68,10 +69,13 @@ class RecordedUpdate:
 
     def prepare(self, lr: float, is_first: bool) -> None:
         """Count a step with this rate in the optimiser. If it `is_first`, the host has read all earlier ones."""
-        strategy, update = self._strategy, self._strategy.update
+        strategy = self._strategy
+        update = self._strategy.update
         if is_first and self._buffers.size:
             self._good_buffers[...] = self._buffers
-        self._postponed, self._is_handed_over, self.marks = Postponed(), False, []
+        self._postponed = Postponed()
+        self._is_handed_over = False
+        self.marks = []
         update.move(strategy.gradients, lr, self._postponed)
         self.kind = update.clip, update.scale
         strategy.write_asked()
@@ -83,7 +87,8 @@ class RecordedUpdate:
 
     def take_sums(self, loss_sum: Array, score_sum: Array) -> None:
         """Do what the strategy's `scored` does, within a graph."""
-        self._strategy.header[0], self._strategy.header[1] = loss_sum, score_sum
+        self._strategy.header[0] = loss_sum
+        self._strategy.header[1] = score_sum
         self._graphs.later(self._strategy.start_header)
 
     def follow_pass(self, numbers: Array) -> None:
@@ -99,7 +104,8 @@ class RecordedUpdate:
             if halts:
                 self._alive.fill(0)
             self._graphs.run(self._run, self.hand_over(), ("update", *self.kind))
-        self._strategy.in_header, self._strategy.overlapped = NOTHING, 0.0
+        self._strategy.in_header = NOTHING
+        self._strategy.overlapped = 0.0
 
     def _await_sums(self) -> None:
         stream = self._xp.cuda.get_current_stream()

@@ -17,7 +17,8 @@ class UnusedParameters:
     """Tells the update of some `passes` which parameters of the whole `model` have no gradient, though not `frozen`."""
 
     def __init__(self, passes: Passes, model: Layer, frozen: frozenset[str]):
-        replica, strategy = passes.replica, passes.strategy
+        replica = passes.replica
+        strategy = passes.strategy
         self._replica = replica
         self._names = [name for name in passes.partition.whole.parameters if name not in frozen]
         self._ranks = passes.mesh[INSIDE] if strategy.of_own_samples and not strategy.alike else passes.world
@@ -49,13 +50,15 @@ class UnusedParameters:
 
     def _reached_here(self) -> np.ndarray:
         """Return 1 for each parameter that this rank has given a gradient, else 0. One more element is spare."""
-        missed, held = self._missed, self._held
+        missed = self._missed
+        held = self._held
         reached = [name in held and not (self._users[name] or {name}) <= missed for name in self._names]
         return np.array([*reached, 0], np.int32)
 
     def find(self) -> None:
         """Look at the backward passes since the last call. Collective for the ranks whose samples make one gradient."""
-        reports, terms = self._replica.missed, self._replica.terms
+        reports = self._replica.missed
+        terms = self._replica.terms
         missed: set[str] = set().union(*reports.values()) - reports.get(REACHED, set())
         if reports and missed != self._missed:  # a CUDA graph reports only while it is recorded
             self._missed = missed
