@@ -6,6 +6,7 @@
     handlers of `atexit`, which run at the rank's end
     the start method of `multiprocessing`, and its children; its threads: workers
     levels and handlers of `logging`: logging_by_rank; environment and current folder: system_by_rank
+    PyTorch's generators and settings: torch_by_rank
 
 Everything else is shared: the standard library, other packages, handlers of signals.
 """
@@ -36,6 +37,7 @@ from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.watch.stacks import outwards
 from mpitrain.programs.logging_by_rank import Loggers, Settings
 from mpitrain.programs.system_by_rank import System, Systems
+from mpitrain.programs.torch_by_rank import Torches
 
 STATE = (
     *((vars(sys), name) for name in ("argv", "stdin", "stdout", "stderr", "excepthook", "path")),
@@ -93,6 +95,7 @@ class Processes:
     def __init__(self, ranks: int, arguments: Sequence[str], seed: int, label: bool):
         self.lines = [Lines(sys.stdout, f"[{rank}] " if label else "") for rank in range(ranks)]
         self._systems, self._loggers = Systems(ranks), Loggers()
+        self._torches = Torches(ranks, seed)
         now = {name: where[name] for where, name in STATE}
         self._children: list[set[Any]] = [set() for _ in range(ranks)]
         self._all = []
@@ -125,6 +128,7 @@ class Processes:
             where[name] = thing
         entered.restore_random()
         self._systems.enter(entered.system)
+        self._torches.enter(rank)
         self._count = len(sys.modules)
 
     def end_rank(self) -> None:
@@ -171,7 +175,7 @@ class Processes:
             return ask()
 
         builtins.input = asked
-        with self._systems.in_place(), self._loggers.in_place(), self._own_exits():
+        with self._systems.in_place(), self._loggers.in_place(), self._torches.in_place(), self._own_exits():
             try:
                 yield
             finally:
@@ -239,7 +243,7 @@ def uses_mpi(module: ModuleType) -> bool:
     return any(
         getattr(thing, "__name__", None) == MPI.__name__ or isinstance(thing, MPI.Comm)
         for thing in tuple(getattr(module, "__dict__", {}).values())
-        if isinstance(thing, (ModuleType, MPI.Comm))
+        if issubclass(type(thing), (ModuleType, MPI.Comm))  # `isinstance` would wake proxies, which may warn
     )
 
 

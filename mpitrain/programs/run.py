@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
-from threading import get_ident
 from types import CodeType, ModuleType
 from typing import Any
 
@@ -76,6 +75,7 @@ def run(
         found = Report() if report else None
         place.begin(place.Running(job, eager, lasting=lasting, report=found, timed=timed, entered=lambda: workers.rank))
         job.kernel.entering = workers.entering
+        job.kernel.moved = partial(setattr, place.running(), "thread")
         jobs.append(job)
 
     def parent(rank: int) -> Parent:
@@ -152,10 +152,10 @@ def standing_in(names: ModuleType) -> Iterator[None]:
     work, which takes a slow rank longer."""
     if init.own_world is not None:
         raise RuntimeError("virtual ranks of another program are at work in this process: expected one after the other")
-    real, sleep, main = mpi4py.MPI, time.sleep, (os.getpid(), get_ident())
+    real, sleep, process = mpi4py.MPI, time.sleep, os.getpid()
 
     def work(seconds: Any) -> None:
-        if (os.getpid(), get_ident()) == main:
+        if os.getpid() == process and place.is_running():
             place.running().charge()
             place.here().compute(seconds)
             place.running().resumed()

@@ -74,7 +74,7 @@ class Systems:
                 os.putenv(name, value)
         if entered.folder != left.folder:
             self._fchdir(entered.folder)
-            if threading.active_count() > self._threads:
+            if len(set(threading.enumerate())) > self._threads:  # those of ranks are listed as the main one
                 self._threads = sys.maxsize  # once is enough
                 print(f"mpitrain: {THREADS}", file=sys.stderr)
         if entered.umask != left.umask:

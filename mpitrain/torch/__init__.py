@@ -14,6 +14,7 @@ a future may make collectives of the same group, but must not wait for a later o
 
 from typing import TYPE_CHECKING, Any
 
+from mpitrain.engines import init as _init  # `mpitrain.torch.init` is Horovod's name
 from mpitrain.errors import TORCH_LOOP, UsageError
 from mpitrain.torch import outside
 from mpitrain.torch.monitored_barrier import allow_monitored_barrier
@@ -24,20 +25,20 @@ if TYPE_CHECKING:
 
 if not HAS_BACKEND_REGISTRY:
     allow_monitored_barrier()
-if outside.STARTER is None:
+if outside.STARTER is not None:
+    outside.register_gloo(outside.STARTER)
+elif _init.own_world is None:  # virtual ranks have no torch.distributed
     from mpitrain.torch import backend
 
     backend.register()
-else:
-    outside.register_gloo(outside.STARTER)
 
 
 def instead_of_gloo() -> None:
     """Give programs that ask for gloo a group over MPI, which says that it is gloo. NCCL's groups stay NCCL's."""
-    if outside.STARTER is None:
-        backend.replace_gloo()
-    else:
+    if outside.STARTER is not None:
         outside.say_gloo(outside.STARTER)
+    elif _init.own_world is None:
+        backend.replace_gloo()
 
 
 class _NotHorovod(UsageError, AttributeError):

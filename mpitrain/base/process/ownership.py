@@ -50,7 +50,9 @@ def owner_of(code: Any) -> Owner:
         return Owner.MPITRAIN
     if package in sys.builtin_module_names:
         return Owner.PYTHON
-    module = code if isinstance(code, ModuleType) else sys.modules.get(package)
+    # A module that no file has made, such as `torch.ops`, belongs to its package.
+    is_located = isinstance(code, ModuleType) and (vars(code).get("__file__") or "__path__" in vars(code))
+    module = code if is_located else sys.modules.get(package)
     known = getattr(module, "__dict__", {})
     owner = _owner_of_file(known.get("__file__") or os.path.join(next(iter(known.get("__path__", ())), ""), ""))
     return Owner.USER if owner is Owner.MPITRAIN else owner  # a script that our command runs is `__main__`, too

@@ -2,7 +2,8 @@
 
 A task is a greenlet: ordinary code with a stack of its own, that hands over only where it waits. The *hub* takes the
 earliest event, of those at one time the one that the seed prefers, and runs it; that may resume a task, which runs
-until it waits again. Nothing else decides who runs, so that one seed gives one run.
+until it waits again. Nothing else decides who runs, so that one seed gives one run. With PyTorch or JAX, a task is a
+thread that behaves in the same way: see threads.py.
 """
 
 import sys
@@ -16,7 +17,9 @@ from typing import Any
 
 from greenlet import getcurrent, greenlet
 
+from mpitrain.base.process.global_generators import BORROWED
 from mpitrain.engines.virtual.stragglers import Pace
+from mpitrain.engines.virtual.threads import LIBRARIES, TaskThread, is_library_announced, resume_in_shared_thread
 from mpitrain.engines.watch.stacks import outwards
 from mpitrain.interconnect import Number
 
@@ -28,7 +31,7 @@ class RankCrashed(BaseException):
 class Task:
     """A flow of control of one rank, which stands still when its `pace` does."""
 
-    __slots__ = ("_greenlet", "ending", "kernel", "looked", "missing", "pace", "rank", "requests", "told")
+    __slots__ = ("_flow", "_function", "ending", "kernel", "looked", "missing", "pace", "rank", "requests", "told")
 
     def __init__(self, kernel: "Kernel", rank: int, pace: Pace, function: Callable[[], Any]):
         self.kernel, self.rank, self.pace = kernel, rank, pace
@@ -37,18 +40,19 @@ class Task:
         self.looked: dict[
             Any, int
         ] = {}  # ranks at whose memory it has looked, and how often that had been written then
-        self._greenlet = greenlet(function, kernel.hub)  # to which it goes at its end, whoever has made it
+        self._function: Any = function
+        self._flow: Any = None  # a greenlet or a thread, once it has begun
         self.ending: type[BaseException] | None = None  # what a fault has thrown into it, before its own end
         self.told = False  # of that, where it would have waited again
 
     @property
     def ended(self) -> bool:
-        return self.ending is not None or self._greenlet.dead
+        return self.ending is not None or (self._flow is not None and self._flow.dead)
 
     @property
     def stack(self) -> list[FrameType]:
         """Where it waits, the innermost frame first."""
-        return list(outwards(self._greenlet.gr_frame))
+        return list(outwards(self._flow.gr_frame if self._flow else None))
 
     def resume(self) -> None:
         """By the hub: run until it waits. A rank that stands still just now runs once it moves again."""
@@ -58,33 +62,44 @@ class Task:
         if self.pace.changes and (awake := self.pace.finish(kernel.now, 0)) > kernel.now:
             kernel.at(awake, self.resume)
             return
+        if self._flow is None:
+            self._flow = kernel.make_flow(self.rank, self._function)
+            self._function = None  # what it holds is freed when it ends
         kernel.current, before = self, kernel.current
         if kernel.entering is not None:
             kernel.entering(self.rank)
-        self._greenlet.switch()
+        self._flow.switch()
         kernel.current = before
 
     def end(self, error: type[BaseException]) -> None:
         """By the hub: raise an error where it waits, and wherever it would wait from then on."""
-        if self._greenlet.dead:
+        if self._flow is not None and self._flow.dead:
             return
-        started_and_alive = bool(self._greenlet)
         self.ending = error
-        if started_and_alive:
+        if self._flow:
             self.kernel.current, before = self, self.kernel.current
             if self.kernel.entering is not None:
                 self.kernel.entering(self.rank)
             with suppress(error):
-                self._greenlet.throw(error)
+                self._flow.throw(error)
             self.kernel.current = before
 
-    def check_may_wait(self) -> None:
-        if self.ending is None:
-            return
+    def refuse_wait(self) -> None:
+        """By a task that a fault has ended: raise its error again."""
         if self.told:  # a program that goes on whatever is raised
-            self.kernel.hub.switch()
+            self.pause()
         self.told = True
-        raise self.ending
+        raise self.ending  # type: ignore[misc]
+
+    def pause(self) -> None:
+        """By the task: give the hub the turn."""
+        if type(self._flow) is TaskThread:
+            self._flow.pause()
+            return
+        records = "torch._C" not in sys.modules or sys.modules["torch._C"].is_grad_enabled()
+        self.kernel.hub.switch()
+        if "torch._C" in sys.modules and len(self.kernel.on_greenlets) > 1:
+            resume_in_shared_thread(sys.modules["torch._C"], records)
 
 
 class Kernel:
@@ -93,7 +108,9 @@ class Kernel:
     def __init__(self, seed: int):
         self.now: Number = 0
         self.events = 0
-        self._records = "torch._C" not in sys.modules or sys.modules["torch._C"].is_grad_enabled()  # outside the tasks
+        self.on_greenlets: set[int] = set()  # the ranks that share the hub's thread
+        self.moved: Callable[[int], None] = lambda thread: None  # called with the id of each thread that gets the turn
+        self._expects_library: bool | None = None  # known once a task has waited
         self.current: Task | None = None
         self.settle: Callable[[], None] | None = None
         self.entering: Callable[[int], None] | None = None  # called with the rank whose task is about to run
@@ -146,18 +163,27 @@ class Kernel:
 
     def wait(self) -> None:
         """By a task: until somebody resumes it."""
-        self.task.check_may_wait()
+        task = self.task
+        if task.ending is not None:
+            task.refuse_wait()
         if self.check_stream is not None:
             self.check_stream()
-        if (torch := sys.modules.get("torch._C")) is None:
-            self.hub.switch()
-            return
-        records = torch.is_grad_enabled()  # PyTorch keeps `no_grad` for a thread, which all tasks share
-        torch._set_grad_enabled(self._records)
+        if self._expects_library is None:
+            self._expects_library = is_library_announced()
+        lock: Any = BORROWED  # a rank holds it while it reads a data set, which may communicate
+        held = lock._is_owned() and lock._release_save()
         try:
-            self.hub.switch()
+            task.pause()
         finally:
-            torch._set_grad_enabled(records)
+            if held:
+                lock._acquire_restore(held)
+
+    def make_flow(self, rank: int, function: Callable[[], Any]) -> Any:
+        """Return the thread or the greenlet for a task of a rank that begins now."""
+        if self._expects_library or any(map(sys.modules.get, LIBRARIES)):
+            return TaskThread(function, self.moved)
+        self.on_greenlets.add(rank)
+        return greenlet(function, self.hub)  # to which it goes at its end
 
     def sleep(self, until: Number) -> None:
         """By a task: until then, for ever if that is `inf`."""

@@ -17,6 +17,7 @@ import torch.distributed as dist
 from mpitrain.base.process.children import ParentStack
 from mpitrain.base.scalars import native
 from mpitrain.collectives.catalogue import GraphLike
+from mpitrain.engines import init
 from mpitrain.engines.agreement import agreed
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.engines.watch.endings import report_errors_briefly
@@ -115,8 +116,7 @@ class State:
         path: The folder of the run. All ranks must see it.
         start: A checkpoint of another run from which this one branches, as for `fit`.
         settings: Your hyperparameters by name, as for `fit`.
-        world: The ranks that train. Default: all ranks of the job. Virtual ranks share one thread, so with those open
-            `torch.autocast` inside `for batch in step`, not around it.
+        world: The ranks that train. Default: all ranks of the job.
         save_every: Steps such as 500, or a time such as "30s", "10m" or "2h". It is also saved after each epoch.
         keep: How many checkpoints stay, the newest.
         progress: "live", "plain", "auto" or "none", as for `fit`.
@@ -143,7 +143,7 @@ class State:
         tensorboard: bool = False,
         **objects: Any,
     ):
-        self.world = world = world or _world_of_job()
+        self.world = world = world or (init.own_world or _world_of_job)()
         self._has_steps = self._has_begun = False
         self._loop: weakref.ref[Generator[Step, None, None]] | None = None
         output = Options(save_every=str(save_every), keep=keep, progress=progress, tensorboard=tensorboard)
