@@ -230,7 +230,9 @@ bench: $(VENV)/installed  ## renew this processor's columns in docs/explanation/
 # These take the newest packages, since CuPy and PyTorch must fit the machine's driver. VENV=FOLDER names an environment
 # that has them already, WHEELS=FOLDER installs without a network, and CUDA=cuda12 is for CUDA 12.
 CUDA ?= cuda
-test-gpu gpu-check: VENV = .venv-gpu
+# From 2.11 on, PyTorch brings the wheels of CUDA 13, and every CuPy prefers these. So they stay out of CUDA 12's folder.
+TORCH_OF_cuda12 := 'torch<2.11'
+test-gpu gpu-check: VENV = .venv-gpu$(if $(filter-out cuda,$(CUDA)),-$(CUDA))
 test-gpu:  ## the tests that need a real GPU, in 8 minutes on 16 cores
 	@$(MAKE) --silent VENV=$(VENV) $(VENV)/installed-gpu
 	$(PYTEST) tests/gpu --suite=gpu --numprocesses logical --maxprocesses 16 --maxschedchunk 1 $(GPU_REPORT) $(ARGS)
@@ -257,7 +259,7 @@ $(VENV)/installed: $(PACKAGE) | $(BIN)/python
 	@touch $@
 
 $(VENV)/installed-gpu: $(PACKAGE) | $(BIN)/python
-	$(PIP_INSTALL) $(WHEELS:%=--no-index --find-links %) --editable '.[$(WHEEL)$(CUDA),test-gpu]'
+	$(PIP_INSTALL) $(WHEELS:%=--no-index --find-links %) --editable '.[$(WHEEL)$(CUDA),test-gpu]' $(TORCH_OF_$(CUDA))
 	$(SETTINGS_OF_$(MPI))
 	@touch $@
 

@@ -21,7 +21,8 @@ _COMPUTE_MODE, _EXCLUSIVE = 20, 3  # cudaDevAttrComputeMode and cudaComputeModeE
 
 # CuPy prefers NVIDIA's wheels of CUDA 13 to all others, so they must go. PyTorch requires them from 2.11 on.
 _TAKE_CUDA_12 = (
-    "in a new environment, pip install 'mpitrain[cuda12]' 'cupy-cuda12x[ctk]', with 'torch<2.11' if you need PyTorch"
+    "in a new environment, pip install 'mpitrain[cuda12]' and 'cupy-cuda12x[ctk]', "
+    "or 'torch<2.11' in place of the latter if you need PyTorch"
 )
 
 

@@ -14,7 +14,8 @@ from mpitrain.ops import emulated
 
 NO_GPU = "nvidia-smi shows whether there is one; --device cpu needs none"
 CUDA_12 = (
-    "in a new environment, pip install 'mpitrain[cuda12]' 'cupy-cuda12x[ctk]', with 'torch<2.11' if you need PyTorch"
+    "in a new environment, pip install 'mpitrain[cuda12]' and 'cupy-cuda12x[ctk]', "
+    "or 'torch<2.11' in place of the latter if you need PyTorch"
 )
 
 
