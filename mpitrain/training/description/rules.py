@@ -494,7 +494,7 @@ RULES = (
     excludes(GRAPH_SAMPLES, OWN_STEP, "a Trainer with {it}"),
     needs(MICROBATCHES, SMALLER_BATCH, lambda run: f"at most the {run.options.global_batch} samples of a step"),
     excludes(TF32, NO_CUDA, "cuda with {it}, a mode of its tensor cores", harmless=True),
-    excludes(GPU, INT16, "tf32 or bf16 with {it}: int16 is a mode of CPUs"),
+    excludes(GPU, INT16, "tf32, bf16 or fp16 with {it}: int16 is a mode of CPUs"),
     excludes(CUDA_GRAPHS, EXPERTS, "none with {it}: their tokens are routed on the host"),
     needs(
         GRAPHS,
