@@ -37,7 +37,8 @@ COMMENT = re.compile(r"#(?!N/A|[A-Z/0]+[!?])|\{|^\s*%")
 KONECT = re.compile(r"^[ \t]*%[ \t]*(a?sym|bip)\b", re.MULTILINE)
 """The heading of KONECT's lists of edges. Each line may have a weight, and then a time."""
 
-SAYS_EDGES = re.compile(r"^[^\w\n]*(source|src|from)\w*[^\w\n]+(target|dst|dest|to)", re.IGNORECASE | re.MULTILINE)
+SOURCE = "source|src|from"
+SAYS_EDGES = re.compile(rf"^[^\w\n]*({SOURCE})\w*[^\w\n]+(target|dst|dest|to)", re.IGNORECASE | re.MULTILINE)
 """A line that begins with the titles of an edge's two ends, as SNAP, pandas and Gephi write them."""
 
 GAP = re.compile(r"(^|[,;\t]) *[,;\t] *[^,;\s]")
@@ -135,13 +136,12 @@ def _has_further_columns(lines: list[Line], text: str) -> bool:
         return False
     if KONECT.search(text):
         return True
-    if titles and len(titles[-1]) == width - 1:  # the first column labels the rows
+    if titles and len(titles[-1]) == min(map(len, rows)) - 1:  # the first column labels the rows
         return False
     if SAYS_EDGES.search(text):  # but an empty cell may be an end of the edge
         return not any(GAP.search(line.text) for line in lines if 1 < len(line.cells) < width)
-    if min(map(len, rows)) < width:
-        return False
-    if titles and any(SAYS_EDGES.match(" ".join(titles[0][at:])) for at in range(1, width)):  # the ends come later
+    has_later_end = any(re.match(f"{SOURCE}|target|dst", title.lower()) for row in titles[:1] for title in row[2:])
+    if has_later_end or min(map(len, rows)) < width:
         return False
     pairs = {(row[0], cell) for row in rows for cell in row[1:]}
     if len({row[0] for row in rows}) == len(rows) and all((b, a) in pairs for a, b in pairs):  # all are neighbours

@@ -331,6 +331,7 @@ WRONG_FILES = {
     "0 1 2 3\n" + "0 1 0 1\n1 0 1 0\n" * 2: "found 5 rows of 4 numbers",
     "0 1 3\n1 0 2\n2 1 3\n3 0 2\n": "with the line `# source target`, and name an adjacency list .adjlist",
     "id,source,target\n0,1,2\n1,2,3\n2,3,0\n3,0,1\n": "found 4 rows of 3 numbers",
+    "weight,target,source\n0,1,2\n1,2,3\n2,3,0\n3,0,1\n": "found 4 rows of 3 numbers",
     "one other\n0 1 2\n1 2 3\n2 3 0\n3 0 1\n": "found 4 rows of 3 numbers",  # R has numbered the rows
     "source,target,weight\n0,1,4\n1,2,4\n2,,3\n": "g.txt:4: 2 numbers, but 3 in ",
     "0 -> 1 -> 2 -> 3 -> 0\n": "g.txt:1: found 0 1 2 3 0: expected two ranks",
