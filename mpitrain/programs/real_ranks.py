@@ -262,7 +262,7 @@ def of_several(name: str) -> Any:
                     request.run.wait()
         return library(requests, *args, **named)
 
-    return classmethod(wraps(library)(method))
+    return classmethod(wraps(library.__func__)(method))
 
 
 class Request(MPI.Request, metaclass=StandIn):
@@ -293,12 +293,14 @@ class File(MPI.File, metaclass=StandIn):
         return cls(super().fromhandle(handle))
 
     @classmethod
-    def Open(cls, *args: Any, **named: Any) -> "File":
+    def Open(
+        cls, comm: MPI.Intracomm, filename: Any, amode: int = MPI.MODE_RDONLY, info: MPI.Info = MPI.INFO_NULL
+    ) -> "File":
         if not File.opened:
             QUIET.acquire()
         File.opened += 1
         try:
-            return super().Open(*args, **named)
+            return super().Open(comm, filename, amode, info)
         except BaseException:
             File._closed()
             raise

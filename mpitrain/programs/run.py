@@ -68,12 +68,11 @@ def run(
     """
     ranks, seed, eager = native((ranks, seed, eager))
     names = module()
-    lasting = names.COMM_WORLD.handle, names.COMM_SELF.handle
     jobs: list[Job] = []
 
     def begin(job: Job) -> None:
         found = Report() if report else None
-        place.begin(place.Running(job, eager, lasting=lasting, report=found, timed=timed, entered=lambda: workers.rank))
+        place.begin(place.Running(job, eager, report=found, timed=timed, entered=lambda: workers.rank))
         job.kernel.entering = workers.entering
         job.kernel.moved = partial(setattr, place.running(), "thread")
         jobs.append(job)
@@ -152,7 +151,9 @@ def standing_in(names: ModuleType) -> Iterator[None]:
     work, which takes a slow rank longer."""
     if init.own_world is not None:
         raise RuntimeError("virtual ranks of another program are at work in this process: expected one after the other")
-    real, sleep, process = mpi4py.MPI, time.sleep, os.getpid()
+    real = mpi4py.MPI
+    sleep = time.sleep
+    process = os.getpid()
 
     def work(seconds: Any) -> None:
         if os.getpid() == process and place.is_running():

@@ -15,7 +15,7 @@ NOT_TIMED = {
     "world": "observe explain empty reach note_transfer now sleep until compute move_on wait_for_compute background "
     "abort",  # mpi4py has nothing like them
     "window": "reach",
-    "comm": "explain empty free "  # the first two are only ours, and `free` is `Free`
+    "comm": "explain empty set_up free "  # the first three are only ours, and `free` is `Free`
     "Shrink Ishrink Revoke Disconnect Create_intercomm",  # these need failures, or a second job or group
 }
 

@@ -17,9 +17,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.base.scalars import native
-from mpitrain.engines.communicator.choice import Algorithms, algorithms_of
+from mpitrain.engines.communicator.choice import Algorithms, Choices, algorithms_of
 from mpitrain.engines.communicator.describe import COLLECTIVES, begun
-from mpitrain.engines.communicator.dispatch import PERSISTENT, Dispatch
+from mpitrain.engines.communicator.dispatch import PERSISTENT, Dispatch, release_freed
 from mpitrain.engines.communicator.methods import Method, announced, cached
 from mpitrain.engines.communicator.receives import RECEIVES
 from mpitrain.engines.mpi.bounded import OVERRUNS
@@ -85,9 +85,9 @@ class Communicator(MPI.Intracomm):
     """An mpi4py communicator whose collectives run mpitrain's algorithms.
 
     It has all methods of `MPI.Intracomm`, with the same arguments. To MPI it is the same communicator, with the same
-    messages. It is collective to make and to free. The communicators that are made of it, by `Dup`, `Split`,
-    `Create_cart` and so on, have the same algorithms and engine. Made of all ranks of a job, it ends the job if one of
-    them raises an exception that nobody catches.
+    messages. It is collective to make; `Free` waits for no other rank. The communicators that are made of it, by `Dup`,
+    `Split`, `Create_cart` and so on, have the same algorithms and engine. Made of all ranks of a job, it ends the job
+    if one of them raises an exception that nobody catches.
 
     A call raises `ScheduleError` if an algorithm that you named cannot do it: another one is never taken instead.
 
@@ -104,6 +104,7 @@ class Communicator(MPI.Intracomm):
     calls: Dispatch | None = None
     notes: Notes | None = None  # for the records of what the MPI library does
     _settings: Settings | None = None
+    _choices: Choices | None = None  # after `Idup`, and until it is set up, those of its parent
 
     def __new__(
         cls, comm: MPI.Intracomm | None = None, algorithm: Algorithms = "auto", engine: str = "auto"
@@ -130,10 +131,19 @@ class Communicator(MPI.Intracomm):
             comm = MPI.Intracomm(self)
             if engine == "auto" and os.environ.get(ULFM, "0") not in ("0", "false"):
                 engine = "mpi"  # only the library notices a rank that has died, and tells the survivors
+            release_freed()
             self.calls = Dispatch(MPIWorld(comm, engine=engine), comm, settings.algorithms)
+            release_freed()  # by now, the other ranks have done their part
             self.notes = self.calls.notes
+            self._choices = self.calls.choices
             self.calls.cache.serve(self, Communicator, CACHED)
         return self
+
+    def set_up(self) -> Dispatch | None:
+        """Return what makes the calls; None if the communicator is null. After `Idup`, this is collective once."""
+        if self.calls is None and self._choices is not None and self._settings is not None:
+            self._begin(self._settings)
+        return self.calls
 
     def explain(self, collective: str | None = None, nbytes: int = 0) -> Any:
         """Say which algorithm runs for which sizes, and why.
@@ -145,46 +155,24 @@ class Communicator(MPI.Intracomm):
         Returns:
             A `Choice` for one collective and size; text for all.
         """
-        if self.calls is None:
+        if self._choices is None:
             raise MPI.Exception(MPI.ERR_COMM)
         if collective is None:
-            return "\n".join(self.calls.choices.told())
-        return self.calls.choices.explained(collective, native(nbytes))
+            return "\n".join(self._choices.told())
+        return self._choices.explained(collective, native(nbytes))
 
     def empty(self, count: int, dtype: Any = "float32") -> np.ndarray:
         """Return an array on which large calls in place are fastest: on one node, in memory that all ranks share.
 
-        Collective; the memory is given back when the communicator is freed.
+        Collective; the memory is given back when the array is dropped.
 
         Args:
             count: the number of elements.
             dtype: the NumPy type of the elements.
         """
-        if self.calls is None:
+        if (calls := self.set_up()) is None:
             raise MPI.Exception(MPI.ERR_COMM)
-        return self.calls.empty(count, dtype)
-
-    def Idup(self, info: MPI.Info | None = None) -> tuple["Communicator", MPI.Request]:
-        """Duplicate the communicator. Unlike MPI's own call, this waits for the other ranks, as `Dup` does.
-
-        Args:
-            info: hints for the MPI library.
-
-        Returns:
-            The duplicate, and a null request.
-        """
-        return self.Dup(info), MPI.Request(MPI.REQUEST_NULL)
-
-    def Idup_with_info(self, info: MPI.Info) -> tuple["Communicator", MPI.Request]:
-        return self.Idup(info)
-
-    def Ishrink(self) -> tuple["Communicator", MPI.Request]:
-        """Make a communicator of the ranks that have not failed. Unlike MPI's own call, this waits for them.
-
-        Returns:
-            The new communicator, and a request that needs no other rank.
-        """
-        return self.Shrink(), MPI.Intracomm(MPI.COMM_SELF).Ibarrier()  # type: ignore[return-value]
+        return calls.empty(count, dtype)
 
     def Revoke(self) -> None:
         super().Revoke()
@@ -200,7 +188,7 @@ class Communicator(MPI.Intracomm):
         self._end()
 
     def free(self) -> None:
-        """Free the communicator, unless it is freed already. Collective.
+        """Free the communicator, unless it is freed already.
 
         Of one that MPI itself has made, such as `MPI.COMM_WORLD`, only what mpitrain has added is freed.
         """
@@ -210,7 +198,8 @@ class Communicator(MPI.Intracomm):
             self.Free()
 
     def _end(self) -> None:
-        calls, self.calls = self.calls, None
+        calls = self.calls
+        self.calls = self._choices = None
         for name in CACHED:
             vars(self).pop(name, None)
         if calls is not None:
@@ -251,14 +240,7 @@ class Intercommunicator(MPI.Intercomm):
     """An intercommunicator between two groups of ours. Its calls are the library's, but `Merge` gives one of ours."""
 
     _settings: Settings | None = None
-
-    def Idup(self, info: MPI.Info | None = None) -> tuple["Intercommunicator", MPI.Request]:
-        made, request = super().Idup(info)
-        made._settings = self._settings
-        return made, request
-
-    def Idup_with_info(self, info: MPI.Info) -> tuple["Intercommunicator", MPI.Request]:
-        return self.Idup(info)
+    _choices = None
 
 
 def _constructor(library: Method) -> Method:
@@ -272,6 +254,18 @@ def _constructor(library: Method) -> Method:
     return method
 
 
+def _nonblocking_constructor(library: Method) -> Method:
+    """Return the same for a method that may not wait. Its communicator is set up by its first collective that may."""
+
+    @wraps(library)
+    def method(self: Any, *args: Any, **named: Any) -> Any:
+        made, request = library(self, *args, **named)
+        vars(made).update(_settings=self._settings, _choices=self._choices)
+        return made, request
+
+    return method
+
+
 for name in CACHED:
     setattr(Communicator, name, cached(name))
 Communicator.Alltoallw = announced("Alltoallw")  # type: ignore[method-assign]
@@ -281,6 +275,9 @@ for name in CONSTRUCTORS:
     for ours in (Communicator, Intercommunicator):
         if hasattr(ours, name):
             setattr(ours, name, _constructor(getattr(ours, name)))
+for name in ("Idup", "Idup_with_info"):
+    for ours in (Communicator, Intercommunicator):
+        setattr(ours, name, _nonblocking_constructor(getattr(ours, name)))
 Cartesian.Sub = _constructor(MPI.Cartcomm.Sub)  # type: ignore[method-assign]
 if OVERRUNS:
     for name, receive in RECEIVES.items():

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.engines.communicator.datatypes import NO_FORM, Form, form_of, form_of_dtype
+from mpitrain.engines.communicator.datatypes import NO_FORM, Form, form_of, form_of_dtype, held
 from mpitrain.engines.communicator.memory import BOTTOM, Memory, Region, memory_of
 from mpitrain.engines.formulas import index, least
 from mpitrain.engines.mpi.start import MPI
@@ -116,7 +116,7 @@ def typed(spec: Any, written: bool, blocks: int) -> list[Region]:
         if start and at_bottom:
             there = Memory(np.asarray(MPI.buffer.fromaddress(start, index(count) * form.extent)))
             start = 0
-        found.append(Region(there, _checked(datatype), form, [(start, index(count))]))
+        found.append(Region(there, _checked(held(datatype)), form, [(start, index(count))]))
     return found
 
 
@@ -163,7 +163,8 @@ def _base(parts: _Parts, written: bool) -> tuple[Memory, MPI.Datatype | None, Fo
     at_bottom = parts.buffer is None or parts.buffer is MPI.BOTTOM
     memory = BOTTOM if at_bottom else memory_of(parts.buffer, written, typed=parts.type is None)
     if isinstance(parts.type, MPI.Datatype):
-        return memory, parts.type, form_of(parts.type)
+        form = form_of(parts.type)
+        return memory, held(parts.type) if form.dtype is None else parts.type, form
     wanted = memory.code if parts.type is None else parts.type
     if isinstance(wanted, np.dtype):
         datatype = DATATYPES.get(wanted.char)

@@ -123,9 +123,6 @@ class Calls:
         self.choices.lend()
         return self.world.empty(count, dtype)
 
-    def close(self) -> None:
-        self.world.close()
-
     @staticmethod
     def _arguments(description: Description, way: Selection, bound: Bound, counts: list[int] | None) -> tuple[Any, ...]:
         """Of the world's call."""

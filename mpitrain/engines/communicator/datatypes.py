@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpitrain.engines.mpi.bounded import bounded
 from mpitrain.engines.mpi.start import MPI
 
 
@@ -64,6 +65,26 @@ def _dtype(datatype: MPI.Datatype, extent: int) -> np.dtype:
 def form_of_dtype(dtype: np.dtype) -> Form:
     """Of a number that this MPI does not know."""
     return Form(dtype.itemsize, dtype.itemsize, dtype, True)
+
+
+class HeldType(MPI.Datatype):
+    """Another name for a derived type, which stays valid if the program frees its own.
+
+    Open MPI and MPICH keep a type, with its handle, while another one is made of it. A duplicate would have another
+    handle, which a user's operation would not recognise.
+    """
+
+    def __init__(self, datatype: MPI.Datatype):
+        self._holder = bounded(1, datatype)
+
+
+def held(given: Any) -> Any:
+    """Return arguments of mpi4py with each derived type as a `HeldType`, for a call that uses them after it returns."""
+    if type(given) in (list, tuple):
+        return type(given)(map(held, given))
+    if type(given) is dict:
+        return {name: held(value) for name, value in given.items()}
+    return HeldType(given) if isinstance(given, MPI.Datatype) and given and not given.is_predefined else given
 
 
 _PACKING = Lock()  # of several threads, one must not receive what another has sent

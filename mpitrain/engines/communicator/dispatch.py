@@ -15,6 +15,7 @@ from mpitrain.engines.buffers import address
 from mpitrain.engines.cache import Again, CallCache, Entry, Outcome
 from mpitrain.engines.communicator.calls import Calls
 from mpitrain.engines.communicator.choice import AUTO, BY_LIBRARY
+from mpitrain.engines.communicator.datatypes import held
 from mpitrain.engines.communicator.describe import COLLECTIVES, Bound, Description, begun
 from mpitrain.engines.communicator.memory import Region
 from mpitrain.engines.communicator.methods import without_hints
@@ -28,7 +29,7 @@ from mpitrain.engines.mpi.world import MPIWorld
 from mpitrain.engines.progress import NONE
 from mpitrain.engines.watch.recorder import RECORDER, Note, Notes
 from mpitrain.engines.watch.signature import Signature, Size
-from mpitrain.errors import CollectiveFailed, CollectiveMismatch
+from mpitrain.errors import CollectiveMismatch
 from mpitrain.world import AlgorithmLike, Work
 
 BLOCKING_NAMES = {begun(name): name for name in COLLECTIVES}
@@ -43,8 +44,8 @@ CONSTANTS = frozenset(id(each) for each in vars(MPI).values() if isinstance(each
 ANNOUNCE = "announce"
 """In the place of a method's name: only compare the name, root and operation that follow."""
 
-_LEFT: list[MPIWorld] = []
-"""The worlds of revoked communicators, whose memory other ranks may still read."""
+_FREED: list["Dispatch"] = []
+"""The calls of communicators that this rank has freed. Their requests may go on, and others may read their memory."""
 
 Arguments = tuple[Any, ...]
 
@@ -76,17 +77,20 @@ class Dispatch(Calls):
             raise MPI.Exception(MPI.ERR_REVOKED)
 
     def close(self) -> None:
+        """Leave the world to `release_freed`.
+
+        This takes no lock and sends nothing: the garbage collector may call it within any other call, or at the exit.
+        """
         self.cache.clear()
-        if self.world.closed:
-            return None
-        self.world.executor.in_long_waits = self.world.wire.in_long_waits = None  # the communicator may be freed
-        with suppress(CollectiveFailed):  # another rank has left, for it knew of a revocation
-            if not self._revoked:
-                return super().close()
-        self.world.executor.channel.leave(failed=True)
-        if not self.world.leave():
-            _LEFT.append(self.world)
-        return None
+        if not self.world.closed:
+            self.world.executor.in_long_waits = self.world.wire.in_long_waits = None  # the communicator may be freed
+            if self._revoked:
+                self.world.executor.channel.leave(failed=True)
+            _FREED.append(self)
+
+    def release(self) -> bool:
+        """Give back the world's memory and communicators, and return True, unless some rank may still need them."""
+        return self.world.closed or ((self._revoked or self.world.is_idle()) and self.world.leave())
 
     def by_library(self, description: Description, kept: bool = False, started: bool = False) -> bool:
         """Return True if mpi4py's own method is to make this call. Alike on all ranks."""
@@ -277,7 +281,7 @@ class Dispatch(Calls):
         """Compare a nonblocking call by messages, if need be in the background, and then let the library start it."""
         if cast(TableCheck, self.world.check).agrees_at_once(meeting, begun):
             return getattr(self.world.library_comm, name)(*args, **named)
-        plan = self.world.plan_of_method(name, args, named, meeting.called)
+        plan = self.world.plan_of_method(name, held(args), held(named), meeting.called)
         return self._request_of(plan.start())
 
     def _request_of(self, work: Work) -> CollectiveRequest:
@@ -298,6 +302,14 @@ class Dispatch(Calls):
             routine.engine.channel.raise_earlier()
 
         return Entry(again, routine.shortcut(Outcome()))
+
+
+def release_freed() -> None:
+    """Release the freed communicators that all their ranks have passed to this function. Waits for no other rank."""
+    for _ in range(len(_FREED)):
+        with suppress(IndexError):  # another thread has taken the last one
+            if not (calls := _FREED.pop(0)).release():
+                _FREED.append(calls)
 
 
 class _Starter(Announcer):

@@ -32,11 +32,12 @@ def size_of(spec: Any) -> int:
 def cached(name: str) -> Method:
     """Return a blocking, a nonblocking or a persistent method."""
     library = getattr(MPI.Intracomm, name)
+    may_wait = not name.startswith("I")
 
     @wraps(library)
     def method(self: Any, *args: Any, **named: Any) -> Any:
-        calls = self.calls
-        if calls is None:  # it is freed, or null: the library knows the error
+        calls = self.set_up() if may_wait else self.calls
+        if calls is None:  # it is not set up yet; or it is null, and the library knows the error
             return library(self, *args, **named)
         return calls.call(name, *args, **named)
 
@@ -49,7 +50,7 @@ def announced(name: str, kind: type = MPI.Intracomm) -> Method:
 
     @wraps(library)
     def method(self: Any, *args: Any, **named: Any) -> Any:
-        if self.calls is None:
+        if self.set_up() is None:
             return library(self, *args, **named)
         note = self.notes[name]
         noted = note.begin()

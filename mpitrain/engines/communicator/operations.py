@@ -3,6 +3,7 @@
 So every operation works on every type on which it works in MPI: those of the user, MINLOC on pairs, XOR on integers.
 """
 
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
@@ -27,9 +28,27 @@ def name_of(op: Any) -> str:
     if isinstance(op, MPI.Op):
         if op.handle in NAMES:
             return NAMES[op.handle]
-        with suppress(ValueError, IndexError):  # else it was made outside mpi4py, or does not reduce
-            op = op.__reduce__()[1][0]
+        op = _function_of(op) or op
     return f"user {getattr(op, '__name__', type(op).__name__)}"
+
+
+def _function_of(op: MPI.Op) -> Any:
+    """Return the user's function behind an operation; None if it is predefined, or was made outside mpi4py."""
+    with suppress(ValueError, IndexError):
+        if not op.is_predefined:
+            return op.__reduce__()[1][0]
+    return None
+
+
+ReduceLocal = Callable[[Any, Any], None]
+"""Combines the first message specification, [buffer, count, datatype], into the second."""
+
+
+def _call_function(function: Callable[..., None], source: Any, target: Any) -> None:
+    """Call a user's function as mpi4py's `Reduce_local` does. So the program may free its operation meanwhile."""
+    _, count, datatype = source
+    addresses = (MPI.buffer(spec[0]).address for spec in (source, target))
+    function(*(MPI.buffer.fromaddress(address, count * datatype.extent) for address in addresses), datatype)
 
 
 class Combination(NamedTuple):
@@ -65,12 +84,14 @@ def _combination(op: MPI.Op, datatype: MPI.Datatype, form: Form) -> Combination:
         op.Reduce_local(*([element, 1, datatype] for element in elements))  # raises what the library has to say
     commutative = op.Is_commutative()
     name = name_of(op)
+    function = _function_of(op)
+    reduce = op.Reduce_local if function is None else partial(_call_function, function)
     if form.dtype is None:
-        packed = partial(_combine_packed, op, datatype, form)
+        packed = partial(_combine_packed, reduce, datatype, form)
         return Combination(Op(name, packed, commutative), np.dtype((np.void, max(form.size, 1))), commutative)
     if op.handle in NUMPY and form.dtype.kind in "iufc":
         return Combination(NUMPY[op.handle], form.dtype, True)
-    return Combination(Op(name, partial(_combine, op, datatype, commutative), commutative), form.dtype, commutative)
+    return Combination(Op(name, partial(_combine, reduce, datatype, commutative), commutative), form.dtype, commutative)
 
 
 def _on_numbers_of_ours(op: MPI.Op, form: Form) -> Combination:
@@ -80,7 +101,7 @@ def _on_numbers_of_ours(op: MPI.Op, form: Form) -> Combination:
 
 
 def _combine(
-    op: MPI.Op, datatype: MPI.Datatype, commutative: bool, left: np.ndarray, right: np.ndarray, out: np.ndarray
+    reduce: ReduceLocal, datatype: MPI.Datatype, commutative: bool, left: np.ndarray, right: np.ndarray, out: np.ndarray
 ) -> None:
     """out = left (op) right; the library puts its result into the right one."""
     if commutative and out is left:
@@ -91,20 +112,20 @@ def _combine(
         else:
             out[...] = right
             right = out
-    op.Reduce_local([left.view(np.uint8), out.size, datatype], [right.view(np.uint8), out.size, datatype])
+    reduce([left.view(np.uint8), out.size, datatype], [right.view(np.uint8), out.size, datatype])
     if right is not out:
         out[...] = right
 
 
 def _combine_packed(
-    op: MPI.Op, datatype: MPI.Datatype, form: Form, left: np.ndarray, right: np.ndarray, out: np.ndarray
+    reduce: ReduceLocal, datatype: MPI.Datatype, form: Form, left: np.ndarray, right: np.ndarray, out: np.ndarray
 ) -> None:
     """The same for derived types: the operation sees elements as they lie in memory."""
     count = out.size
     if not count:
         return
     unpacked = [_unpacked(side, datatype, form) for side in (left, right)]
-    op.Reduce_local(*([MPI.buffer.fromaddress(*place), count, datatype] for _, place in unpacked))
+    reduce(*([MPI.buffer.fromaddress(*place), count, datatype] for _, place in unpacked))
     convert([MPI.buffer.fromaddress(*unpacked[1][1]), count, datatype], [out.view(np.uint8), MPI.PACKED])
 
 

@@ -203,13 +203,14 @@ class CollectivePrequest(_Moving, MPI.Prequest):
             request.Start()
 
     def Free(self) -> None:
-        """Collective. Only while it is not started."""
+        """Free the request, which must not be started."""
         if self._plan is None or self != MPI.REQUEST_NULL:
             raise MPI.Exception(MPI.ERR_REQUEST)
-        self._plan.free()
-        self._plan = None
+        self._plan = self.run = None  # a dropped plan is released later, while its `free` may wait for the other ranks
 
-    free = Free
+    def free(self) -> None:
+        if self:
+            self.Free()
 
     def __bool__(self) -> bool:
         return self._plan is not None

@@ -80,9 +80,10 @@ class MPIWorld(ScheduledWorld):
         self._clock_offset, self._engine_asked = clock_offset, engine
         self.messenger: MPIMessenger
         with WORKS.blocked():
-            self._comm = comm.Dup()  # of the library's own collectives, and of messages from devices
-            self._talk = comm.Dup()  # of the caller's messages, and what the ranks tell each other
-            self._tables = comm.Dup()  # of the messages of our algorithms
+            # `Dup` would copy the caller's attributes, and `leave` would call their callbacks at any later time.
+            self._comm = MPI.Intracomm(comm.Split(0, self.rank))  # of the library's collectives, and of devices
+            self._talk = self._comm.Dup()  # of the caller's messages, and what the ranks tell each other
+            self._tables = self._comm.Dup()  # of the messages of our algorithms
             super().__init__(MPIMessenger(self._comm, Progress(self.now if clock_offset else time.perf_counter, WORKS)))
             ranks = place(self._comm)
             self.node, self.node_rank, self.node_size, self.node_sizes, _ = ranks
@@ -257,7 +258,17 @@ class MPIWorld(ScheduledWorld):
                 os.sched_yield()
             with WORKS.blocked():
                 self._talk.Barrier()  # until now others may look at our flags
-            self._release()
+                self._release()
+
+    def is_idle(self) -> bool:
+        """Return True if no call is under way or still to be compared, and no plan is left. Waits for no other rank."""
+        if any(work.progress is self.progress for work in tuple(self.progress.under_way)):
+            return False
+        channel = self.executor.channel
+        if channel.queue and not channel.advance(channel.queue[-1], 0):
+            return False
+        is_compared = self.shared is None or self.shared.channel.settle(channel.state.call - 1)
+        return is_compared and all(plan.freed for plan in self._plans.values())
 
     def leave(self) -> bool:
         """Close without waiting for the other ranks; nothing may be under way. Return whether the world is closed.
@@ -270,10 +281,9 @@ class MPIWorld(ScheduledWorld):
         return self.closed
 
     def _release(self) -> None:
-        with WORKS.blocked():
-            self._transport.free()
-            for comm in filter(None, (self._comm, self._talk, self._node_comm)):
-                comm.Free()
+        self._transport.free()
+        for comm in filter(None, (self._comm, self._talk, self._node_comm)):
+            comm.Free()
         self._end()
 
     def _end(self) -> None:

@@ -1,6 +1,6 @@
 """What MPI_ERR_TRUNCATE and MPI_ERR_TYPE do not say: the types and sizes of both buffers, and the lines."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import numpy as np
@@ -29,7 +29,7 @@ def describe_buffer(given: Any) -> str | None:
     except (TypeError, ValueError):
         return None
     said = [f"count {one}" for one in rest[:1] if isinstance(one, int)]
-    said += [one.Get_name() or "a derived type" for one in rest if isinstance(one, MPI.Datatype)]
+    said += [(one and one.Get_name()) or "a derived type" for one in rest if isinstance(one, MPI.Datatype)]
     return f"{array.size:,} x {array.dtype} ({array.nbytes:,} bytes)" + (f" as {', '.join(said)}" if said else "")
 
 
@@ -47,22 +47,20 @@ def _end(request: Request, verb: str) -> str:
 
 
 OWN_BUFFER = {
-    **dict.fromkeys(("Reduce", "Allreduce", "Scan", "Exscan"), (0, "sendbuf")),
-    **dict.fromkeys(("Gather", "Gatherv", "Allgather", "Allgatherv", "Alltoall"), (0, "sendbuf")),
-    **dict.fromkeys(("Scatter", "Scatterv"), (1, "recvbuf")),
-    "Bcast": (0, "buf"),
+    **dict.fromkeys(("Bcast", "Reduce", "Allreduce", "Scan", "Exscan"), 0),
+    **dict.fromkeys(("Gather", "Gatherv", "Allgather", "Allgatherv", "Alltoall"), 0),
+    **dict.fromkeys(("Scatter", "Scatterv"), 1),
 }
-"""The argument of a collective that counts on every rank: its position and name."""
+"""The position of the argument of a collective that counts on every rank."""
 
 
-def compare_types(place: Place, name: str, args: Sequence[Any], named: Mapping[str, Any]) -> None:
+def compare_types(place: Place, name: str, args: Sequence[Any]) -> None:
     """Raise MPI_ERR_TYPE if a rank that has made this collective call earlier has passed an array of another type."""
     if name not in OWN_BUFFER:
         return
-    position, keyword = OWN_BUFFER[name]
-    array = args[position] if len(args) > position else named.get(keyword)
-    if array is MPI.IN_PLACE and position == 0:
-        array = args[1] if len(args) > 1 else named.get("recvbuf")
+    array = args[OWN_BUFFER[name]]
+    if array is MPI.IN_PLACE:
+        array = args[1]
     key, waiting = (place.messenger.world, next(place.typed_calls), name), running().buffers
     call = waiting.setdefault(key, [0, None])  # how many ranks have come, and the first one's array
     call[0] += 1

@@ -8,9 +8,9 @@ from typing import Any
 import numpy as np
 
 from mpitrain.engines.communicator.arguments import in_place, typed
+from mpitrain.engines.communicator.datatypes import held
 from mpitrain.engines.communicator.describe import COLLECTIVES, Describe, begun
 from mpitrain.engines.communicator.memory import Action, Region
-from mpitrain.engines.communicator.methods import without_hints
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.virtual.fabric import Own
 from mpitrain.engines.virtual.rank import Request
@@ -21,19 +21,19 @@ from mpitrain.programs.mpi.requests import Pending, Prequest
 
 
 def at_once(name: str, described: Describe) -> Any:
-    def method(self: Any, *args: Any, **named: Any) -> None:
+    def method(self: Any, *args: Any) -> None:
         place = place_of(self)
-        description = place.calls.described(name, described, args, named)
-        compare_types(place, name, args, named)
+        description = place.calls.described(name, described, args, {})
+        compare_types(place, name, args)
         place.calls.run(description)
 
     return called(name, method)
 
 
 def starting(name: str, described: Describe) -> Start:
-    def start(comm: MPI.Comm, *args: Any, **named: Any) -> Pending:
+    def start(comm: MPI.Comm, *args: Any) -> Pending:
         calls = place_of(comm).calls
-        plan, bound = calls.bound(calls.described(name, described, args, named))
+        plan, bound = calls.bound(calls.described(name, described, args, {}))
         for action in bound.before:
             action()
         return Pending(work=plan.start(), after=bound.after)
@@ -94,9 +94,9 @@ def alltoallw(comm: MPI.Comm, sendbuf: Any, recvbuf: Any, call: Any = None) -> P
 def kept(name: str, described: Describe) -> Any:
     """Ranks may start such calls in another order than they have made them."""
 
-    def method(self: Any, *args: Any, **named: Any) -> Prequest:
+    def method(self: Any, *args: Any) -> Prequest:
         calls = place_of(self).calls
-        plan, bound = calls.kept(calls.described(name, described, *without_hints(args, named)))
+        plan, bound = calls.kept(calls.described(name, described, args[:-1], {}))  # without `info`
 
         def start() -> Pending:
             for action in bound.before:
@@ -111,10 +111,9 @@ def kept(name: str, described: Describe) -> Any:
 def kept_exchange(name: str, start: Start) -> Any:
     """The same for blocks that go straight to their ranks."""
 
-    def method(self: Any, *args: Any, **named: Any) -> Prequest:
-        call = place_of(self).world_of_collective()
-        args, named = without_hints(args, named)
-        return Prequest.of_call(partial(start, self, *args, **named, call=call))
+    def method(self: Any, *args: Any) -> Prequest:
+        place = place_of(self)
+        return Prequest.of_call(partial(start, place, *held(args[:-1]), call=place.world_of_collective()))
 
     return called(name, method)
 

@@ -9,7 +9,7 @@ from mpitrain.engines.virtual.world import VirtualWorld
 from mpitrain.programs.mpi.collectives import Collectives
 from mpitrain.programs.mpi.groups import Group
 from mpitrain.programs.mpi.messages import Messages
-from mpitrain.programs.mpi.place import Place, constant_of, here, place_of, reported, running, world_of
+from mpitrain.programs.mpi.place import Place, constant_of, forget, here, place_of, reported, running, world_of
 from mpitrain.programs.mpi.requests import Pending, Request
 from mpitrain.world import AlgorithmLike
 
@@ -53,8 +53,11 @@ class Intracomm(Messages, Collectives, MPI.Intracomm):
         return self.Dup()
 
     def Idup(self, info: MPI.Info | None = None) -> tuple["Intracomm", Request]:
-        """It waits for the other ranks at once, which MPI allows."""
-        return self.Dup(info), Request.of(Pending())
+        """Start to duplicate the communicator. The request ends once all ranks have started."""
+        place = place_of(self)
+        made: Any = MPI.Comm.Dup(self, info)
+        settle(made, world_of(("dup", place.world_of_collective()), place.members), place.topology, place)
+        return made, self.Ibarrier()
 
     def Idup_with_info(self, info: MPI.Info) -> tuple["Intracomm", Request]:
         return self.Idup(info)
@@ -99,17 +102,15 @@ class Intracomm(Messages, Collectives, MPI.Intracomm):
         return made(self, Intracomm, world_of((*name, number), members))
 
     def Free(self) -> None:
-        if self.handle in running().lasting:
-            raise MPI.Exception(MPI.ERR_COMM)
-        place_of(self).world.barrier()
-        _forget(self)
+        """Free the communicator without waiting. Its requests and windows keep what they need."""
+        forget(self)
         MPI.Comm.Free(self)  # which may be of another class: some call MPI.Comm.Free(comm)
 
     def Disconnect(self) -> None:
         self.Free()
 
     def free(self) -> None:
-        if self != MPI.COMM_NULL and self.handle not in running().lasting:
+        if self not in (MPI.COMM_NULL, MPI.COMM_WORLD, MPI.COMM_SELF):
             self.Free()
 
     def Attach_buffer(self, buf: Any) -> None:
@@ -218,8 +219,3 @@ ALONE: dict[str, Callable[[], MPI.Comm]] = {
 def settle(comm: MPI.Comm, world: VirtualWorld, topology: Any = None, parent: Place | None = None) -> None:
     algorithms = {} if parent is None else parent.calls.choices.algorithms
     running().places[comm.handle, here().number] = Place(comm, world, topology, algorithms)
-
-
-def _forget(comm: MPI.Comm) -> None:
-    place = running().places.pop((comm.handle, here().number))
-    place.world.close()

@@ -5,7 +5,6 @@ none is): programs that rely on a library's buffers are wrong, and show it here.
 """
 
 import math
-import re
 from collections.abc import Callable
 from functools import partial, wraps
 from inspect import signature
@@ -14,7 +13,7 @@ from typing import Any, Literal
 import numpy as np
 
 from mpitrain.engines.communicator.arguments import simple
-from mpitrain.engines.communicator.datatypes import convert, packed
+from mpitrain.engines.communicator.datatypes import convert, held, packed
 from mpitrain.engines.communicator.methods import KNOWN, NUMBERS
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.virtual.fabric import Message as Found
@@ -29,17 +28,22 @@ Start = Callable[..., Pending]
 
 
 def called(name: str, method: Any) -> Any:
-    """A method of that name, which says what mpi4py's says."""
+    """Return a method with the name and the parameters of mpi4py's. `method` gets all arguments by position."""
+    library = next(getattr(kind, name) for kind in (MPI.Topocomm, MPI.Win) if hasattr(kind, name))
+    parameters = signature(library)
 
-    @wraps(next(getattr(kind, name) for kind in (MPI.Topocomm, MPI.Win) if hasattr(kind, name)))
+    @wraps(library)
     def call(*args: Any, **named: Any) -> Any:
         try:
-            return method(*args, **named)
-        except TypeError as error:  # Python names the function inside that misses an argument
-            error.args = (re.sub(r"^[\w.<>]+\(\)", f"{name}()", str(error)),)
-            raise
+            bound = parameters.bind(*args, **named)
+        except TypeError as error:
+            raise TypeError(f"{name}() {error}") from None
+        bound.apply_defaults()
+        args = tuple(bound.arguments.values())
+        try:
+            return method(*args)
         except MPI.Exception as error:
-            buffers = [*filter(None, map(describe_buffer, (*args[1:], *named.values())))]
+            buffers = [*filter(None, map(describe_buffer, args[1:]))]
             if is_about_buffers(error) and buffers and not hasattr(error, "__notes__"):
                 passed = f"rank {here().number} passes {' and '.join(buffers)} to {name}{at(in_program())}"
                 error.add_note(f"{passed}: expected the same type and size for each rank's block on both sides")
@@ -49,20 +53,17 @@ def called(name: str, method: Any) -> Any:
 
 
 def blocking(name: str, start: Start) -> Any:
-    def method(self: Any, *args: Any, **named: Any) -> None:
-        start(self, *args, **named).wait()
+    def method(self: Any, *args: Any) -> None:
+        start(self, *args).wait()
 
     return called(name, method)
 
 
 def blocking_with_status(name: str, start: Start) -> Any:
-    """It is mpi4py's last argument."""
-    last = len(signature(start).parameters) - 1
+    """Return a blocking method whose last argument is a status."""
 
-    def method(self: Any, *args: Any, status: MPI.Status | None = None, **named: Any) -> Any:
-        if len(args) > last:
-            args, status = args[:last], args[last]
-        return start(self, *args, **named).wait(status)
+    def method(self: Any, *args: Any) -> Any:
+        return start(self, *args[:-1]).wait(args[-1])
 
     return called(name, method)
 
@@ -71,12 +72,12 @@ def nonblocking(name: str, start: Start) -> Any:
     receives = "recv" in name
     collective = not receives and "send" not in name
 
-    def method(self: Any, *args: Any, **named: Any) -> Request:
-        pending = start(self, *args, **named)
+    def method(self: Any, *args: Any) -> Request:
+        pending = start(self, *args)
         if receives:
             pending.hide()
         if not name.islower():
-            pending.buffers = [*args, *named.values()]
+            pending.buffers = args
         if collective or (receives and not pending.done):
             running().open[pending] = here().number, name, in_program()
         return Request.of(pending)
@@ -85,9 +86,8 @@ def nonblocking(name: str, start: Start) -> Any:
 
 
 def persistent(name: str, start: Start) -> Any:
-    def method(self: Any, *args: Any, **named: Any) -> Prequest:
-        place_of(self)  # an error now, if it was freed
-        begin = partial(start, self, *args, **named)
+    def method(self: Any, *args: Any) -> Prequest:
+        begin = partial(start, place_of(self), *held(args))
         return Prequest.of_call((lambda: begin().hide()) if "Recv" in name else begin)
 
     return called(name, method)
@@ -120,6 +120,7 @@ def into(place: Place, buf: Any, post: Post) -> Pending:
     if (data := plain(buf)) is not None:
         return Pending(place, [post(data)])
     MPI.COMM_SELF.Recv_init(buf).Free()  # an error now, if it makes no sense
+    buf = held(buf)
     request = post(None)
 
     def unpack() -> None:
@@ -311,12 +312,16 @@ class Message(MPI.Message):
         return Request.of(self._received(as_object))
 
     @classmethod
-    def Probe(cls, comm: Any, *args: Any, **named: Any) -> "Message":
-        return comm.Mprobe(*args, **named)
+    def Probe(
+        cls, comm: Any, source: int = MPI.ANY_SOURCE, tag: int = MPI.ANY_TAG, status: MPI.Status | None = None
+    ) -> "Message":
+        return comm.Mprobe(source, tag, status)
 
     @classmethod
-    def Iprobe(cls, comm: Any, *args: Any, **named: Any) -> "Message | None":
-        return comm.Improbe(*args, **named)
+    def Iprobe(
+        cls, comm: Any, source: int = MPI.ANY_SOURCE, tag: int = MPI.ANY_TAG, status: MPI.Status | None = None
+    ) -> "Message | None":
+        return comm.Improbe(source, tag, status)
 
     probe, iprobe = Probe, Iprobe
 

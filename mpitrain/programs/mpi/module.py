@@ -174,7 +174,7 @@ def module() -> types.ModuleType:
         Is_initialized=Is_initialized, Is_finalized=Is_finalized,
         Wtime=Wtime, Wtick=Wtick, Get_processor_name=Get_processor_name,
         Attach_buffer=attach, Detach_buffer=detach, Flush_buffer=nothing, Iflush_buffer=lambda: Request.of(Pending()),
-        _comm_lock=lambda comm, key: nullcontext(),  # for mpi4py.util: a rank has one thread
+        _comm_lock=lambda comm, key=None: nullcontext(),  # for mpi4py.util: a rank has one thread
         _commctx_intra=collective_context,
     )  # fmt: skip
     vars(module).update(OURS, **{name: missing(name) for name in MISSING})

@@ -80,16 +80,15 @@ class Place:
 class Running:
     """A job whose ranks run a program. Messages of up to `eager` bytes do not wait for their receivers.
 
-    `places`: by the handle of a communicator and the rank; all ranks share the objects COMM_WORLD and COMM_SELF, which
-    are `lasting`. `open`: receives and collectives that nobody has waited for. `timed`: computing takes the time that
-    it really takes, counted since `since`; `inside` are the ranks that are in a call. `entered` returns the rank whose
-    modules are in place.
+    `places`: by the handle of a communicator and the rank; all ranks share the objects COMM_WORLD and COMM_SELF.
+    `open`: receives and collectives that nobody has waited for. `timed`: computing takes the time that it really takes,
+    counted since `since`; `inside` are the ranks that are in a call. `entered` returns the rank whose modules are in
+    place.
     """
 
     job: Job
     eager: int = -1
     places: dict[tuple[int, int], Place] = field(default_factory=dict)
-    lasting: tuple[int, ...] = ()
     attached: dict[int, Any] = field(default_factory=dict)
     windows: dict[Any, Any] = field(default_factory=dict)
     report: Report | None = None
@@ -187,12 +186,30 @@ def in_program() -> tuple[str, int] | None:
 
 
 def place_of(comm: Any) -> Place:
-    """This rank's in a communicator; an error of MPI's if that was freed."""
+    """Return this rank's place in a communicator; an error of MPI's if that was freed.
+
+    A persistent request passes the place itself, since it may outlive the communicator.
+    """
+    if type(comm) is Place:
+        return comm
     job = running()
     place = job.places.get((comm.handle, job.job.kernel.task.rank))
     if place is None:
         raise MPI.Exception(MPI.ERR_COMM)
     return place
+
+
+def forget(comm: Any) -> None:
+    """Drop the place in a communicator that is being freed; an error of MPI's if it is predefined.
+
+    The garbage collector may do this while another rank or thread runs, or after the job.
+    """
+    if comm in (MPI.COMM_NULL, MPI.COMM_WORLD, MPI.COMM_SELF):
+        raise MPI.Exception(MPI.ERR_COMM)
+    for job in _running:
+        for rank in job.job.ranks:
+            if (place := job.places.pop((comm.handle, rank.number), None)) and place.inner:
+                place.inner.Free()
 
 
 PROGRAMS = str(Path(__file__).parents[1])
@@ -215,8 +232,8 @@ def reported(kind: type) -> type:
 
 def _reported(name: str, method: Any) -> Any:
     def call(*args: Any, **named: Any) -> Any:
-        job = running()
-        if job.report is None and not job.timed:
+        job = _running[0] if is_running() else None  # without one, only calls that free something succeed
+        if job is None or (job.report is None and not job.timed):
             return method(*args, **named)
         return job.measured(name, partial(method, *args, **named))
 

@@ -8,7 +8,7 @@ from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.virtual.fabric import OtherType, TooLong
 from mpitrain.engines.virtual.rank import Request as Message
 from mpitrain.programs.mpi.buffer_errors import describe_message, is_about_buffers
-from mpitrain.programs.mpi.place import Place, constant_of, here, noted, reported, running
+from mpitrain.programs.mpi.place import Place, constant_of, here, is_running, noted, reported, running
 from mpitrain.world import Envelope
 
 NOTHING = Envelope(MPI.ANY_SOURCE, MPI.ANY_TAG, 0)
@@ -213,7 +213,8 @@ class Request(MPI.Request):
         """What is under way goes on."""
         if self.pending is None:
             raise MPI.Exception(MPI.ERR_REQUEST)
-        running().open.pop(self.pending, None)
+        if is_running():  # a `__del__` may come later
+            running().open.pop(self.pending, None)
         self.pending.show()
         self.pending = None
 

@@ -16,7 +16,7 @@ from mpitrain.engines.mpi.start import MPI
 from mpitrain.errors import UsageError
 from mpitrain.programs.mpi.groups import Group
 from mpitrain.programs.mpi.messages import called
-from mpitrain.programs.mpi.place import Place, StandIn, here, place_of, reported, running
+from mpitrain.programs.mpi.place import Place, StandIn, here, is_running, place_of, reported, running
 from mpitrain.programs.mpi.requests import Pending, Request
 
 
@@ -43,19 +43,15 @@ def access(name: str, target: int) -> Any:
     """Argument number `target` is the rank."""
     library = getattr(MPI.Win, name)
 
-    def method(self: "Win", *args: Any, **named: Any) -> Request | None:
-        rank = args[target] if len(args) > target else named["target_rank"]
+    def method(self: "Win", *args: Any) -> Request | None:
+        rank = args[target]
         if rank == MPI.PROC_NULL:
-            library(self, *args, **named)
+            library(self, *args)
         else:
             self.place.member(rank)
-            self._travel(rank, simple(args[0] if args else named["origin"], written=False).nbytes)
-            if len(args) > target:
-                args = (*args[:target], 0, *args[target + 1 :])
-            else:
-                named["target_rank"] = 0
+            self._travel(rank, simple(args[0], written=False).nbytes)
             peer = self.shared.windows[rank]
-            request = library(peer, *args, **named)
+            request = library(peer, *args[:target], 0, *args[target + 1 :])
             MPI.Win.Flush(peer, 0)
             if request is not None:
                 MPI.Request.Wait(request)
@@ -128,7 +124,8 @@ class Win(MPI.Win, metaclass=StandIn):
         return made._opened(comm)
 
     def Free(self) -> None:
-        self.place.world.barrier()
+        if is_running():  # a `__del__` may come after the job
+            self.place.world.barrier()
         MPI.Win.Unlock_all(self)
         super().Free()
         self.place.world.close()
