@@ -12,8 +12,10 @@ from functools import partial
 from importlib import import_module
 from importlib.machinery import PathFinder
 from random import Random
+from types import FunctionType
 from typing import Any, NoReturn
 
+from mpitrain.base.process.ownership import is_ours
 from mpitrain.errors import UsageError
 
 FLAGS = """
@@ -61,7 +63,7 @@ class Torches:
             yield
 
     def find_spec(self, name: str, *rest: Any) -> Any:
-        """As a finder of modules: let the import of PyTorch end with `_adopt`."""
+        """Find PyTorch for an import, which then ends with `_adopt`. Return None for other modules."""
         spec: Any = PathFinder.find_spec(name) if name == "torch" else None
         if spec is not None and spec.loader is not None:
             spec.loader.exec_module = partial(self._load, spec.loader.exec_module)
@@ -81,6 +83,7 @@ class Torches:
         self._variables = [(where, name) for where, start in modules for name in where if name.startswith(start)]
         self._left[None] = self._state()
         self._restore(self._now, self._left[None][0])
+        _hide_from_compiler(torch)
         if self._ranks > 1 and (groups := sys.modules.get("torch.distributed.distributed_c10d")) is not None:
             for name in ("rendezvous", "_new_process_group_helper"):  # without a store, and with one
                 self._at_the_end.callback(setattr, groups, name, getattr(groups, name))
@@ -144,8 +147,10 @@ def _settings_of(torch: Any) -> list[Setting]:
         *((getattr(core, get), getattr(core, put)) for get, put in pairs if hasattr(core, get)),
     ]
     if hasattr(core, "_get_fp32_precision_getter"):
-        get, put = core._get_fp32_precision_getter, core._set_fp32_precision_setter
-        found += [(partial(get, *which), partial(put, *which)) for which in PRECISIONS]
+        found += [
+            (partial(core._get_fp32_precision_getter, *which), partial(core._set_fp32_precision_setter, *which))
+            for which in PRECISIONS
+        ]
     return found
 
 
@@ -155,6 +160,20 @@ def _read(get: Callable[[], Any]) -> Any:
         return get()
     except RuntimeError:
         return None
+
+
+def _hide_from_compiler(torch: Any) -> None:
+    """Keep `torch.compile` out of the methods of our mpi4py, as it stays out of the real one's, which are in C."""
+    frames = torch._C._dynamo.eval_frame
+    if hasattr(frames, "_FrameExecStrategy"):
+        skip = frames._FrameExecStrategy(frames._FrameAction.SKIP, frames._FrameAction.SKIP)  # and all that it calls
+        things = vars(sys.modules["mpi4py.MPI"]).values()
+        kinds = {base for one in things for base in (one if isinstance(one, type) else type(one)).__mro__}
+        methods = (getattr(one, "fget", one) for kind in kinds for one in vars(kind).values())
+        for one in (*things, *(getattr(one, "__func__", one) for one in methods)):
+            if isinstance(one, FunctionType) and is_ours(one.__code__.co_filename):
+                vars(one)["_torchdynamo_disable"] = True
+                frames.set_code_exec_strategy(one.__code__, skip)
 
 
 def _refuse_group(*arguments: Any, **keywords: Any) -> NoReturn:

@@ -85,7 +85,7 @@ def test_process_groups_are_refused(tmp_path):
 
 def test_a_loop_with_state_trains_as_on_real_ranks(tmp_path):
     loop = """
-import tempfile, torch, mpitrain.torch
+import torch, mpitrain.torch
 torch.manual_seed(0)
 rows, model = torch.randn(64, 4), torch.nn.Sequential(torch.nn.Dropout(), torch.nn.Linear(4, 1))
 optimiser = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -136,6 +136,18 @@ def test_each_rank_has_its_generators_of_gpus_whoever_starts_cuda(monkeypatch):
 
     alone = [torch.Generator().manual_seed(rank) for rank in range(3)]
     assert on_ranks(draw, 3) == [[torch.rand((), generator=one).item() for _ in range(2)] for one in alone]
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_a_compiled_function_may_communicate():
+    def program(comm):
+        @torch.compile(backend="eager")
+        def scaled(x):
+            return x.sum() * comm.allreduce(comm.rank + 1)
+
+        return scaled(torch.ones(2)).item()
+
+    assert on_ranks(program, 2) == [6, 6]
 
 
 def test_modes_stay_with_their_rank_of_a_virtual_world():

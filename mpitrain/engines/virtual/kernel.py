@@ -85,14 +85,14 @@ class Task:
             self.kernel.current = before
 
     def refuse_wait(self) -> None:
-        """By a task that a fault has ended: raise its error again."""
+        """Raise the error again by which a fault has ended this task. Only the task itself calls this."""
         if self.told:  # a program that goes on whatever is raised
             self.pause()
         self.told = True
         raise self.ending  # type: ignore[misc]
 
     def pause(self) -> None:
-        """By the task: give the hub the turn."""
+        """Give the hub the turn. Only the task itself calls this."""
         if type(self._flow) is TaskThread:
             self._flow.pause()
             return

@@ -64,7 +64,7 @@ class TaskThread:
         return sys._current_frames().get(self._ident)
 
     def throw(self, error: type[BaseException] | None = None) -> None:
-        """By the hub: let the task run until it waits or ends. An `error` is raised where it has waited."""
+        """Let the task run until it waits or ends. An `error` is raised where it has waited."""
         # Each rank imports its own copy of a module, and may wait for the others in the middle of it.
         imports = vars(sys.modules["_frozen_importlib"])
         outside = imports["_module_locks"]
@@ -83,13 +83,13 @@ class TaskThread:
     switch = throw
 
     def pause(self) -> None:
-        """By the task: give the hub the turn, and wait for the next one."""
+        """Give the hub the turn, and wait for the next one. Only the task calls this."""
         self._to_hub.put(None)
         if (error := self._to_task.get()) is not None:
             raise error
 
     def call_in_hub(self, call: Callable[[], Any]) -> Any:
-        """By the task: let the hub's thread make a call, and return its result."""
+        """Let the hub's thread make a call for the task, and return its result."""
         answer = Future[Any]()
         self._to_hub.put(partial(_fulfil, answer, call))
         return answer.result()

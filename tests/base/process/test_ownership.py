@@ -5,6 +5,7 @@ import json
 import math
 import sys
 from functools import partial
+from types import ModuleType
 
 import numpy as np
 import pytest
@@ -52,3 +53,8 @@ def test_a_package_on_the_path_is_a_library_if_it_was_installed(tmp_path, monkey
         assert {owner_of(one) for one in (waves, waves.frame, waves.frame(), waves.__file__)} == {owner}
     finally:
         del sys.modules["waves"]
+
+
+def test_a_module_without_a_file_belongs_to_its_package():
+    assert owner_of(ModuleType("numpy.made_at_import")) is Owner.LIBRARY
+    assert owner_of(ModuleType("made_by_a_program")) is Owner.USER
