@@ -129,7 +129,7 @@ def check_count(
 
 
 def _first_step(trainer: Trainer) -> StepRecord:
-    return StepRecord(trainer._main, trainer.step, trainer.gradients)
+    return StepRecord(trainer.main_learner, trainer.step, trainer.gradients)
 
 
 def _results(steps: int, trainer: Trainer) -> dict[str, np.ndarray]:

@@ -80,7 +80,7 @@ def measure(world: World, options: Config, steps: int) -> dict[str, Any]:
     dataset = load(options.recipe.data)
     together = build(world, options, dataset)
     alone = build(SoloWorld(), replace(options, algorithm="auto"), dataset)
-    with together._driven_by_fit(), alone._driven_by_fit():
+    with together.driven_by_fit(), alone.driven_by_fit():
         seconds = in_turns(world, steps, {"exchange": together.step, "alone": alone.step})
     together.close()
     return {

@@ -159,7 +159,7 @@ def _check_output(output: Any, expected: tuple[int, ...]) -> None:
 class LeadTimeMetric(Metric):
     """The normalised RMSE. Its sums also hold the errors of each variable at each lead time, and of persistence."""
 
-    _reads_batch = True
+    reads_batch = True
     _judges_as = ".4f"
 
 

@@ -58,7 +58,7 @@ def embedding(texts: int = 2, scale: float = 20.0) -> Task:
     """
     loss = _InfoNce(texts, scale)
     task = Task.from_function(loss, loss.recall, higher_is_better=True)
-    in_rows = replace(task._loss, sees_whole_batch=True, samples_in_row=texts)
+    in_rows = replace(task.objective, sees_whole_batch=True, samples_in_row=texts)
     return task._replace(loss=in_rows, score=task.score._replace(text=".2%"))
 
 

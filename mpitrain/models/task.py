@@ -81,9 +81,7 @@ class Metric(_MetricFields):
     """
 
     whole = False
-    _reads_batch = (
-        False  # `sums` gets the output and the `Batch` as the network has them, or a rank's positions of both
-    )
+    reads_batch = False  # `sums` gets the output and the `Batch` as the network has them, or a rank's positions of both
     _judges_as = ""  # the format of its value, if runs are compared by it in the place of their task's score
 
     def __new__(
@@ -260,15 +258,15 @@ class Task(NamedTuple):
         Its results are then the same on any number of ranks. An evaluation takes the held-out samples in their order,
         in batches as large as the global batch; those of a `Stream` all at once. Metrics see the same batches.
         """
-        return self._replace(loss=replace(self._loss, sees_whole_batch=True))
+        return self._replace(loss=replace(self.objective, sees_whole_batch=True))
 
     @property
-    def _loss(self) -> Loss:
+    def objective(self) -> Loss:
         """The loss with its traits."""
         return Loss.of(self.loss)
 
     @property
-    def _judged_by(self) -> Score:
+    def judged_by(self) -> Score:
         """The result that decides which evaluation or which run is the best. Its `of` is that of the `score`."""
         for metric in reversed(self.metrics):
             if text := metric._judges_as:
@@ -306,7 +304,7 @@ class Task(NamedTuple):
         Raises:
             UsageError: The loss is not `softmax_cross_entropy`, or the weights are not numbers of 0 or more.
         """
-        if not self._loss.takes_labels:
+        if not self.objective.takes_labels:
             raise UsageError("class weights: expected a task with the loss softmax_cross_entropy, such as CLASSES")
         try:
             array = np.array(weights, np.float64)
@@ -318,7 +316,7 @@ class Task(NamedTuple):
                 f"balanced_weights(samples) computes them"
             )
         known = any(metric.name == BALANCED_ACCURACY.name for metric in self.metrics)
-        task = self._replace(loss=replace(self._loss, class_weights=array))
+        task = self._replace(loss=replace(self.objective, class_weights=array))
         return task if known else task.with_metrics(BALANCED_ACCURACY)
 
     def higher_is_better(self, name: str) -> bool | None:
@@ -331,17 +329,17 @@ class Task(NamedTuple):
         """The label that does not count: `ignored`, or the one that a `partial` of the loss is told to ignore."""
         if self.targets != "classes":
             return None
-        return self.ignored if self._loss.ignored is None else self._loss.ignored
+        return self.ignored if self.objective.ignored is None else self.objective.ignored
 
     def per_number(self, numbers: Callable[[], float]) -> "Task":
         """Return the task whose score is a mean over single numbers, where a prediction has `numbers()` of them."""
-        if not (self.score is RMSE or (self.score is ACCURACY and self._loss.scores_each_number)):
+        if not (self.score is RMSE or (self.score is ACCURACY and self.objective.scores_each_number)):
             return self
         return self._replace(score=self.score._replace(of=lambda loss, total: self.score.of(loss, total / numbers())))
 
     def in_unit(self, deviation: Sequence[float]) -> "Task":
         """Return the task for targets that were divided by `deviation`: its RMSE is in their own unit."""
-        if self.score.key != "rmse" or self._loss.is_taped or all(one == 1 for one in deviation):
+        if self.score.key != "rmse" or self.objective.is_taped or all(one == 1 for one in deviation):
             return self
         unit = math.hypot(*deviation) / math.sqrt(len(deviation))  # so that the sums stay small enough for any type
         score = self.score._replace(of=lambda loss, squares: unit * self.score.of(loss, squares / len(deviation)))
@@ -356,7 +354,7 @@ class Task(NamedTuple):
                 score_sum=float(squares) if xp.__name__ == "numpy" else squares
             )
 
-        weighing = replace(self._loss, function=loss, takes_columns=True)
+        weighing = replace(self.objective, function=loss, takes_columns=True)
         return self._replace(score=score, loss=self.loss if len(deviation) == 1 else weighing)
 
 

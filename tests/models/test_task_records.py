@@ -67,13 +67,13 @@ def test_the_record_of_the_data_names_functions_and_has_one_for_the_model(task):
     ],
 )
 def test_a_task_names_the_result_by_which_it_is_judged(task, key, higher_is_better):
-    assert (task._judged_by.key, task._judged_by.higher_is_better) == (key, higher_is_better)
+    assert (task.judged_by.key, task.judged_by.higher_is_better) == (key, higher_is_better)
 
 
 def test_the_traits_of_a_loss_outlast_each_wrapping():
     weighted = Task(partial(softmax_cross_entropy, ignore=1)).with_class_weights([3, 1]).with_whole_batch()
-    loss = weighted._loss
+    loss = weighted.objective
     assert (loss.takes_labels, loss.sees_whole_batch, loss.ignored, loss.is_taped) == (True, True, 1, False)
     assert weighted.loss(np.zeros((2, 2)), np.array([0, 1]), 1.0).loss_sum == pytest.approx(3 * np.log(2))
-    own = Task.from_function(lambda outputs, targets: outputs.sum(axis=1)).with_whole_batch()._loss
+    own = Task.from_function(lambda outputs, targets: outputs.sum(axis=1)).with_whole_batch().objective
     assert (own.is_taped, own.sees_whole_batch, own.is_built_in) == (True, True, False)

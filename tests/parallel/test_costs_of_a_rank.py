@@ -182,7 +182,7 @@ def test_many_ranks_round_a_sum_of_bfloat16_once(kind):
         for unit, span in layout.units.items():
             strategy.gradients[span][...] = gradients[world.rank, span]
             strategy.finished(unit)
-        strategy._sum_gradients()
+        strategy.exchange_gradients()
         return strategy.whole(strategy.summed(), slice(0, layout.count))
 
     assert error_of(on_nodes(program, ranks, ranks).results[-1], gradients) < 0.002

@@ -170,7 +170,7 @@ def test_a_rank_holds_its_share_and_two_layers(strategy):
     def held(trainer):
         kept = trainer.strategy
         fields = [
-            field for one in (getattr(kept, "inner", kept), kept._between_replicas) for field in vars(one).values()
+            field for one in (getattr(kept, "inner", kept), kept.between_replicas) for field in vars(one).values()
         ]
         arrays = [field.rooms if isinstance(field, BucketBuffers) else field for field in fields]
         return sum(owned([arrays, trainer.update.state()]).values())

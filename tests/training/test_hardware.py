@@ -106,7 +106,7 @@ def test_a_wrong_core_is_named_and_not_the_stages_that_get_its_numbers(ranks, op
 
 def test_a_stage_is_not_blamed_for_what_another_processor_has_sent_it(monkeypatch):
     """The error stands for other rounding."""
-    monkeypatch.setattr(Comparisons, "_kind", lambda self: "other" if self._main.world.rank == 0 else "usual")
+    monkeypatch.setattr(Comparisons, "_kind", lambda self: "other" if self.main_learner.world.rank == 0 else "usual")
 
     def program(world):
         with trainer_of(world, mesh="pipeline=2") as trainer:
@@ -284,7 +284,7 @@ def test_replicas_that_a_program_sets_apart_are_refused(option):
 @pytest.mark.thorough
 def test_other_processors_raise_no_alarm(tmp_path, monkeypatch):
     """The flipped bit stands for other rounding."""
-    monkeypatch.setattr(Comparisons, "_kind", lambda self: "other" if self._main.world.rank == 2 else "usual")
+    monkeypatch.setattr(Comparisons, "_kind", lambda self: "other" if self.main_learner.world.rank == 2 else "usual")
     assert fit(3, tmp_path, Flip(2, "values"))[0]["steps"] == 12
 
 

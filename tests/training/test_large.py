@@ -84,7 +84,7 @@ def test_ranks_save_load_and_gather_in_blocks(tmp_path, ranks, mesh):
         world.barrier()
         peak = tracemalloc.get_traced_memory()[1]
         tracemalloc.stop()
-        assert peak < 1_000_000 and max(block.size for _, block in training._main.weight_blocks()) <= 20_000
+        assert peak < 1_000_000 and max(block.size for _, block in training.main_learner.weight_blocks()) <= 20_000
         return digest(training)
 
     try:

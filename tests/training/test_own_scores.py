@@ -61,7 +61,7 @@ def test_each_model_has_the_error_that_it_has_on_one_rank(ranks, options):
 
     def program(world):
         with trained(world, network(1, norm), NUMBERS, samples, **options) as trainer:
-            learner, average = trainer._main, trainer.update.average
+            learner, average = trainer.main_learner, trainer.update.average
             own = dict(learner.parameter_blocks(None if average is None else average.average))
             own = {name: array.copy() for name, array in own.items()}
             own = {name: array.copy() for name, array in learner.weight_blocks()} | own
@@ -93,7 +93,7 @@ def test_the_models_of_push_sum_are_divided_by_their_weights(average):
     def program(world):
         strategy, samples = partial(SGP, graph=uneven), noise(is_regression=True)
         with trained(world, network(1), NUMBERS, samples, strategy, lr=0.0, average=average) as trainer:
-            return float(trainer.strategy.weight[0]), trainer.evaluate(), consensus_distance(trainer._main)
+            return float(trainer.strategy.weight[0]), trainer.evaluate(), consensus_distance(trainer.main_learner)
 
     weight, found, distance = virtual.run(program, 3).results[0]
     assert weight < 0.7 and distance < 1e-6
@@ -105,7 +105,7 @@ def test_the_models_of_push_sum_are_divided_by_their_weights(average):
 def test_the_distance_is_that_of_whole_models(mesh):
     def program(world):
         with trained(world, network(), CLASSES, noise(), mesh=mesh) as trainer:
-            return trainer.values, consensus_distance(trainer._main)
+            return trainer.values, consensus_distance(trainer.main_learner)
 
     models, distances = map(np.array, zip(*virtual.run(program, 6).results, strict=True))
     mean = models.mean(axis=0)

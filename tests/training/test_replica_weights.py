@@ -241,7 +241,7 @@ def test_a_run_has_one_normalisation_and_the_held_out_samples_of_all(ranks):
     def program(world):
         with classifier_of(world, sites[world.rank], class_weights="balanced") as trainer:
             trainer.step()
-            weights = trainer.task._loss.class_weights
+            weights = trainer.task.objective.class_weights
             return (
                 trainer.samples.statistics,
                 trainer.steps_an_epoch,

@@ -65,7 +65,7 @@ def fitted_inputs(request: Request, found: Found) -> list[Rows]:
         return parts
     if not schema.mean or (request.purpose == "train" and request.rules.fits_new_data):  # the run's own data
         return parts
-    if schema._may_be_pixels and request.rules.fits_new_data:
+    if schema.may_be_pixels and request.rules.fits_new_data:
         factor = request.once(lambda: _factor(request, schema, parts[0]))
         if factor != 1:
             parts = [Converted(rows, lambda some: some.astype(np.float32) * np.float32(factor), 0) for rows in parts]

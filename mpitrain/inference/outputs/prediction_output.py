@@ -202,7 +202,7 @@ def _write_netcdf(path: Path, answers: Answers, samples: Any, blocks: Blocks, sh
     else:
         arrays = [OutputArray(name, _of_spread(target)) for name in names]
         for place, entry in enumerate(
-            schema._target_names if len(schema._target_names) == len(schema.target_mean) else ()
+            schema.target_names if len(schema.target_names) == len(schema.target_mean) else ()
         ):
             own = {"long_name": entry} if entry != names[place] else {}
             arrays[place] = OutputArray(names[place], {**target.attributes, **own})

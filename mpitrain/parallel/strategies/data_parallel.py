@@ -58,11 +58,11 @@ class DataParallel(BucketedStrategy):
             self._solo = world
         self.hold(updating, seed, dtype)
 
-    def _sum_gradients(self) -> Exchanged:
+    def exchange_gradients(self) -> Exchanged:
         return self.finish()
 
     def step(self, lr: float) -> tuple[Exchanged, bool]:
-        exchanged = self._sum_gradients()
+        exchanged = self.exchange_gradients()
         return exchanged, math.isfinite(exchanged.loss_sum) and self.update.apply(self.gradients, lr)
 
     def recordable(self) -> BucketedStrategy | None:

@@ -36,18 +36,18 @@ class FromStart(OwnModels):
         self.start = self.masters.copy()
         self._anchors = ("start",)
 
-    def _expect_writes(self) -> None:
+    def expect_writes(self) -> None:
         self._may_differ = True
         if self._anchors and self._unwritten is None:
             self._unwritten = self.masters.copy()
             self.kept = tuple(dict.fromkeys([*self.kept, "largest_write", "earlier_write"]))
 
-    def _followers(self) -> list[Array]:
+    def earlier_masters(self) -> list[Array]:
         self.has_moved = 1
         return [] if self._unwritten is None else [self._unwritten, *(getattr(self, name) for name in self._anchors)]
 
     def _follow_writes(self) -> None:
-        """Move the anchors by what the program has written since `_expect_writes`."""
+        """Move the anchors by what the program has written since `expect_writes`."""
         if self._unwritten is None:
             return
         xp = namespace(self.masters)

@@ -73,7 +73,7 @@ class LocalSGD(FromStart):
         return self._taking_part < self.world.size
 
     @property
-    def _replica_weights(self) -> np.ndarray | None:
+    def weights_of_replicas(self) -> np.ndarray | None:
         if not self._draws:
             return self._sample_weights
         if self._drawn[0] != self._round:
@@ -81,8 +81,8 @@ class LocalSGD(FromStart):
             self._drawn = self._round, draw_round(weights, self._taking_part, generator_of(self._seed, self._round))
         return self._drawn[1]
 
-    def _count_by(self, weights: np.ndarray | None) -> None:
-        super()._count_by(weights)
+    def count_by(self, weights: np.ndarray | None) -> None:
+        super().count_by(weights)
         self._drawn = -1, np.empty(0)
 
     def begin(self, step: int) -> None:

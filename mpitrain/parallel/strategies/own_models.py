@@ -88,7 +88,7 @@ class OwnModels(Strategy):
         self._mean = None
 
     def mix_by(self, mixing: "Mixing") -> "Mixing":
-        """Take the plans and the graph of a built-in gossip for the strategy's own, and return that gossip."""
+        """Take the plans and the graph of a built-in gossip's `mixing` for the strategy's own, and return it."""
         self.plans = mixing.plans
         self.graph_name = mixing.graph.name
         return mixing
@@ -107,8 +107,8 @@ class OwnModels(Strategy):
         if self.weighs == "exchange" and (weight := self.replica_weight) != 1:
             vector *= weight
 
-    def _count_by(self, weights: np.ndarray | None) -> None:
-        super()._count_by(weights)
+    def count_by(self, weights: np.ndarray | None) -> None:
+        super().count_by(weights)
         self._rate_of_all = 1.0 if weights is None else min(1.0, MOST_RATE / float(weights.max()))
 
     def _rate_factor(self) -> float:

@@ -164,7 +164,7 @@ class ParameterServer(OwnModels):
         self.shard.settle()
         state = {name: array.copy() for name, array in ({"values": self.served} | self.update.state()).items()}
         if len(self.parts) > 1:
-            for vector in filter(self._is_vector, state.values()):
+            for vector in filter(self.is_vector, state.values()):
                 self._take_from_servers(vector)
         self.world.barrier()
         return state

@@ -95,9 +95,9 @@ class SGP(OwnModels):
         super().load_state(state)
         self._mean_weights = 1.0, 1.0
 
-    def _is_vector(self, array: Array) -> bool:
+    def is_vector(self, array: Array) -> bool:
         is_weight = array is self.weight and isinstance(self.layout, ShardLayout)  # a shard may have one element, too
-        return super()._is_vector(array) and not is_weight
+        return super().is_vector(array) and not is_weight
 
     @property
     def push_sum_weight(self) -> Array | None:

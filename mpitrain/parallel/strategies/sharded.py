@@ -124,14 +124,14 @@ class ShardedOptimiser(BucketedStrategy):
             self.copy = namespace(values).empty(self.part.size, self.values.dtype)
         self.publish()
 
-    def _sum_gradients(self) -> Exchanged:
+    def exchange_gradients(self) -> Exchanged:
         exchanged = self.finish()
         self._take(len(self.buckets))
         self._taken = 0
         return exchanged
 
     def step(self, lr: float) -> tuple[Exchanged, bool]:
-        exchanged = self._sum_gradients()
+        exchanged = self.exchange_gradients()
         moved = math.isfinite(exchanged.loss_sum) and self.update.apply(self.own_gradients, lr)
         if not moved:
             return exchanged, False
@@ -288,8 +288,8 @@ class ShardedGradients(ShardedOptimiser):
         if self._passes == len(self.tree.folds) - 1:
             cast(summed, self.own_gradients[span])
 
-    def _sum_gradients(self) -> Exchanged:
-        exchanged = super()._sum_gradients()
+    def exchange_gradients(self) -> Exchanged:
+        exchanged = super().exchange_gradients()
         self._under_way = []
         self._passes = 0
         return exchanged

@@ -89,7 +89,7 @@ class SharedWeights(Strategy):
     def scored(self, loss_sum: Any, score_sum: Any) -> None:
         self.header[: 2 + len(self.asked)] = loss_sum, score_sum, *self.asked
 
-    def _sum_gradients(self) -> Exchanged:
+    def exchange_gradients(self) -> Exchanged:
         world = self.world
         arrived = self.world.now()
         sums = self._header_plan.run()  # all are past their backward
@@ -99,7 +99,7 @@ class SharedWeights(Strategy):
         return Exchanged(loss_sum, score_sum, 0.0, arrived, ended, tuple(asked))
 
     def step(self, lr: float) -> tuple[Exchanged, bool]:
-        exchanged = self._sum_gradients()
+        exchanged = self.exchange_gradients()
         moved = math.isfinite(exchanged.loss_sum) and self.update.apply(self.summed(), lr)
         if moved:
             _note_read_by_all(self.world, self.values[self._own].nbytes)

@@ -186,31 +186,31 @@ class Strategy(NativeArguments):
         self.update = updating(values=self.masters, copy=self.copy, **options)
 
     @property
-    def _between_replicas(self) -> "Strategy":
+    def between_replicas(self) -> "Strategy":
         """The strategy by which replicas learn from each other: this one, unless it only joins two others."""
         return self
 
-    def _count_by(self, weights: np.ndarray | None) -> None:
+    def count_by(self, weights: np.ndarray | None) -> None:
         """Let the replicas count by these `weights` of their samples, or equally."""
         self._sample_weights = weights
 
     @property
-    def _replica_weights(self) -> np.ndarray | None:
+    def weights_of_replicas(self) -> np.ndarray | None:
         """How much each replica counts at present, with a mean of 1; None if they count equally."""
         return self._sample_weights
 
     @property
     def replica_weight(self) -> float:
         """How much this replica counts, if it has a model of its own: its samples, divided by the mean of all."""
-        weights = self._replica_weights
+        weights = self.weights_of_replicas
         return 1.0 if weights is None else float(weights[self.world.rank]) * self._pace
 
     def take_pace(self, pace: float) -> None:
-        """Take note of how many steps the run has taken for each one of this rank. Only called with `own_pace`."""
+        """Take note of the `pace`: the run's steps for each one of this rank. Only called with `own_pace`."""
         self._pace = pace
 
     def take_targets(self, count: float) -> None:
-        """Take note of the targets over which this step's gradients are the mean. Only called with `own_pace`."""
+        """Take note of the `count` of targets over which the gradients are the mean. Only called with `own_pace`."""
 
     def take_loss(self, loss: Callable[[], float]) -> None:
         """Call `loss` if the next `step` needs the mean loss of this replica. That call is collective for its ranks."""
@@ -225,7 +225,7 @@ class Strategy(NativeArguments):
         """Whether the replicas are to take the mean of their running statistics after the last step."""
         return False
 
-    def _watch_attributes(self) -> None:
+    def watch_attributes(self) -> None:
         """Look from now on for state in the attributes that a program's code has set, or will set."""
         if is_ours(type(self)):
             return
@@ -242,14 +242,14 @@ class Strategy(NativeArguments):
         self.custom_attributes = attributes = CustomAttributes([holder], self.masters)
         attributes.begin()
 
-    def _expect_writes(self) -> None:
+    def expect_writes(self) -> None:
         """Take note that the program may write into the masters before the next step. All ranks are told so."""
 
-    def _followers(self) -> list[Array]:
+    def earlier_masters(self) -> list[Array]:
         """Return the earlier states of the masters that must take the weights which a program loads."""
         return []
 
-    def _is_vector(self, array: Array) -> bool:
+    def is_vector(self, array: Array) -> bool:
         """Return whether an array of the state has a number for each of the masters."""
         return bool(array.shape == self.masters.shape)
 
@@ -285,7 +285,7 @@ class Strategy(NativeArguments):
         return type(self).finished is not Strategy.finished or self.world.engine != "shared"
 
     def passed(self, loss_sum: Any, score_sum: Any) -> None:
-        """Call `scored`, and `finished` for all units, after a whole backward."""
+        """Call `scored` with `loss_sum` and `score_sum`, and `finished` for all units, after a whole backward."""
         self.scored(loss_sum, score_sum)
         self.finished_units(self.layout.units)
 
@@ -322,7 +322,7 @@ class Strategy(NativeArguments):
         """
         raise NotImplementedError
 
-    def _sum_gradients(self) -> Exchanged:
+    def exchange_gradients(self) -> Exchanged:
         """Do the exchange of `step` without its update, for a line search. `summed` has the result. Collective."""
         raise NotImplementedError
 
@@ -442,7 +442,7 @@ def _set_and_note(strategy: Strategy, name: str, value: Any) -> None:
 
 def robust_mean_of(strategy: Strategy) -> Callable[[Array], Array] | None:
     """Return the function that combines the replicas' vectors, if the strategy allows no plain mean."""
-    between: Any = strategy._between_replicas
+    between: Any = strategy.between_replicas
     return between.robust_mean if between.traits.is_robust else None
 
 
@@ -453,7 +453,7 @@ def wide(dtype: Any) -> np.dtype:
 
 def drifting_algorithm(strategy: Strategy) -> str:
     """Return the name of an allreduce that rounds differently on each rank, where replicas should stay identical."""
-    strategy = strategy._between_replicas
+    strategy = strategy.between_replicas
     used = [getattr(plan, "found", None) for plan in strategy.plans if strategy.alike and strategy.world.size > 1]
     if not (sums := [one for one in used if isinstance(one, Algorithm) and one.collective == "allreduce"]):
         return ""

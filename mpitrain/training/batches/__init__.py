@@ -218,7 +218,7 @@ class Batches:
         self.steps = steps or self.steps_an_epoch * epochs
         self.epochs = -(-self.steps // self.steps_an_epoch)
         self.last = min(self.steps, most or self.steps)
-        self._of_step: list[Batch] = []
+        self.of_step: list[Batch] = []
         self._taken: dict[tuple[int, int], Batch] = {}  # in this step: a data set may never give the same again
         self._put_back: dict[tuple[int, int], Batch] = {}
         self.waits: list[tuple[float, float]] = []  # for this step's data: from when to when
@@ -287,7 +287,7 @@ class Batches:
 
     def numbers_in_prediction(self) -> float:
         """Return how many target values count as one prediction; 1 until a batch has been seen."""
-        seen = self._of_step if self._of_step and self.slab is None else self._held_out
+        seen = self.of_step if self.of_step and self.slab is None else self._held_out
         return numbers_in_prediction(seen[0], self.predictions) if seen else 1
 
     def count_whole_fields(self) -> bool:
@@ -306,7 +306,7 @@ class Batches:
 
     def _masked(self, found: Any) -> Batch:
         if isinstance(found, tuple | list) and found and isinstance(found[0], list) and not found[0]:
-            seen = (self._held_out or self._of_step)[:1]  # an empty list of graphs does not show their shapes
+            seen = (self._held_out or self.of_step)[:1]  # an empty list of graphs does not show their shapes
             if seen and isinstance(seen[0].inputs, Graph):
                 return seen[0].rows(slice(0))
         return with_target_mask(self._kept(as_batch(found, self.name)), self.ignored)
@@ -345,7 +345,7 @@ class Batches:
         self._named_rows = None
         self._taken, self.waits = {}, []
         if not self.fixed:
-            self._of_step = [self._awaited(step, number) for number in range(self.microbatches)]
+            self.of_step = [self._awaited(step, number) for number in range(self.microbatches)]
 
     def totals(self, step: int, of_replica: bool) -> Totals:
         """Count the samples and targets of a step that has begun: of all ranks, or of this replica. Collective."""
@@ -355,17 +355,17 @@ class Batches:
             samples = self.own(step) if of_replica else self.count(step)
             return Totals(samples, samples * self.predictions, weight)
         sharing = self.mesh[(*(OWN_SAMPLES[1:] if of_replica else OWN_SAMPLES), "space")]
-        if is_named(self._of_step[0].targets):
+        if is_named(self.of_step[0].targets):
             return self._totals_of_graphs(sharing, weight)
-        count: float = sum(map(count_samples, self._of_step))
-        targets = weight * float(sum(self.own_targets(one, self.predictions) for one in self._of_step))
+        count: float = sum(map(count_samples, self.of_step))
+        targets = weight * float(sum(self.own_targets(one, self.predictions) for one in self.of_step))
         if sharing.size > 1:
             count, targets = sharing.allreduce(np.array([count, targets])).tolist()
         return Totals(round(count) // self.mesh.sides["space"], targets, weight)
 
     def _totals_of_graphs(self, together: World, weight: float) -> Totals:
         """Count graphs with named targets, and their rows. A step's first count weights its gradient."""
-        totals = together.allreduce(weight * np.sum([count_named_rows(one.targets) for one in self._of_step], axis=0))
+        totals = together.allreduce(weight * np.sum([count_named_rows(one.targets) for one in self.of_step], axis=0))
         if self._named_rows is None:
             self._named_rows = totals
         return Totals(round(totals[0]), round(totals[0]), weight)
@@ -449,22 +449,22 @@ class Batches:
     def take(self, step: int, number: int) -> Batch:
         """Return the arrays of this rank's share of microbatch `number`. Call `begin(step)` first."""
         if not self.fixed:
-            return _weighted(self._of_step[number], self._named_rows)
+            return _weighted(self.of_step[number], self._named_rows)
         if (step, number) not in self._taken:
             self._taken[step, number] = self._awaited(step, number)
         return self._taken[step, number]
 
     def checksum(self) -> int:
         """Return a checksum of this step's inputs, to detect a model that writes into its inputs."""
-        batches = self._taken.values() if self.fixed else self._of_step
+        batches = self._taken.values() if self.fixed else self.of_step
         inputs = (arrays_of(one.inputs) if isinstance(one.inputs, Graph) else one.inputs for one in batches)
         arrays = [array for array in flattened(list(inputs))[0] if isinstance(array, np.ndarray)]
         return sum(zlib.crc32(array.tobytes()) for array in arrays)
 
     def read_again(self, step: int) -> None:
         """Read this rank's microbatches of the current step again, and replace the ones that are kept."""
-        self._of_step = [batch for _, _, batch in self.before(step + 1, 1)]
-        self._taken = {(step, number): batch for number, batch in enumerate(self._of_step)}
+        self.of_step = [batch for _, _, batch in self.before(step + 1, 1)]
+        self._taken = {(step, number): batch for number, batch in enumerate(self.of_step)}
 
     def before(self, step: int, count: int) -> Iterator[tuple[int, np.ndarray, Batch]]:
         """Read this rank's microbatches of the `count` steps before `step` again; yield (step, indices, batch)."""
@@ -496,7 +496,7 @@ class Batches:
 
     def taken(self, step: int) -> dict[tuple[int, int], Batch]:
         """Return the microbatches that have been read for the `step` that has begun last, for `put_back`."""
-        return self._taken if self.fixed else {(step, number): one for number, one in enumerate(self._of_step)}
+        return self._taken if self.fixed else {(step, number): one for number, one in enumerate(self.of_step)}
 
     def put_back(self, taken: dict[tuple[int, int], Batch]) -> None:
         """Let a step that is taken again get these microbatches: a data set may never give the same again."""
@@ -588,9 +588,9 @@ class PartBatches(Batches):
         return Dealt(own, (len(own),))
 
     def totals(self, step: int, of_replica: bool) -> Totals:
-        if self.fixed or is_named(self._of_step[0].targets):  # sums of integers have no order
+        if self.fixed or is_named(self.of_step[0].targets):  # sums of integers have no order
             return super().totals(step, of_replica)
-        own = zip(self.turns.own, self._of_step, strict=True)
+        own = zip(self.turns.own, self.of_step, strict=True)
         counts = {part: count_targets(batch, self.predictions) for part, batch in own if part is not None}
         return Totals(self.count(step), sum_of_parts(self.mesh[OWN_SAMPLES], counts, self.turns.parts, 1).item())
 
@@ -646,7 +646,7 @@ class StreamBatches(Batches):
                 )
             self._counts = stages[0, :, 0].tolist()
         parts = [share(count, number, self.microbatches) for number in range(self.microbatches)]
-        self._of_step = [batch.rows(slice(part.start, part.stop)) for part in parts]
+        self.of_step = [batch.rows(slice(part.start, part.stop)) for part in parts]
 
     def before(self, step: int, count: int) -> Iterator[tuple[int, np.ndarray, Batch]]:
         """Yield nothing: a stream gives each batch once."""

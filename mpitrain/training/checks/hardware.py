@@ -161,18 +161,18 @@ class Comparisons:
     """
 
     def __init__(self, trainer: HasLearners, keeps_gradients: bool = True):
-        self._trainer, self._main = trainer, trainer._main
+        self._trainer, self.main_learner = trainer, trainer.main_learner
         self.keeps_gradients = keeps_gradients
 
     def of_replicas(self) -> Dissent | None:
         """Compare the state that must be identical on all replicas. Skip unique shards and per-replica models."""
-        sides = self._main.partition.sides.same_state
-        if self._main.mesh.size(sides) == 1 or not self._main.strategy.alike:
+        sides = self.main_learner.partition.sides.same_state
+        if self.main_learner.mesh.size(sides) == 1 or not self.main_learner.strategy.alike:
             return None
         return self._vote(sides, {0: hash_of(self._replicated())})
 
     def _replicated(self) -> Iterator[Array]:
-        for one in self._trainer._learners.values():
+        for one in self._trainer.bound_learners.values():
             strategy, frozen = one.strategy, one.replica.frozen
             if one.is_replicated:
                 yield from map(one.device.xp.asarray, strategy.state().values())
@@ -184,7 +184,7 @@ class Comparisons:
     @property
     def can_compare_cores(self) -> bool:
         """Whether several replicas can compute the same microbatch. A custom step cannot be repeated."""
-        learner = self._main
+        learner = self.main_learner
         return learner.mesh.sides["data"] > 1 and not learner.description.own_step and learner.samples.test_count > 0
 
     def of_cores(self) -> tuple[Dissent | None, bool]:
@@ -193,11 +193,11 @@ class Comparisons:
         Also return False if the program is at fault: three or more ranks have no majority; or ranks of the majority
         cannot repeat their results; or neither of two can.
         """
-        with self._main.attributes.put_back():  # only at the end: a repeat must draw other numbers
+        with self.main_learner.attributes.put_back():  # only at the end: a repeat must draw other numbers
             return self._vote_on_cores()
 
     def _vote_on_cores(self) -> tuple[Dissent | None, bool]:
-        world, hashes = self._main.world, self._compute()
+        world, hashes = self.main_learner.world, self._compute()
         if (found := self._vote(("data",), hashes)) is None:
             return None, True
         if not found.outvoted and found.voters > 2:
@@ -210,7 +210,7 @@ class Comparisons:
             repeats += again is not None and not set(again.ranks).isdisjoint(found.ranks)
         is_named = _rank_in_job(world) in found.ranks
         if found.outvoted:  # the other ranks of its replica get the numbers of a wrong core
-            replica = self._main.mesh[INSIDE]
+            replica = self.main_learner.mesh[INSIDE]
             is_spoiled = first_rank(replica, is_named) is not None
             is_telling = first_rank(world, not is_steady and not is_spoiled) is None
         else:
@@ -220,7 +220,7 @@ class Comparisons:
     @cached_property
     def _batch(self) -> Batch:
         """The first replica's microbatch, sent to all: a data set may give each reader other values. Collective."""
-        learner, batches = self._main, self._main.batches
+        learner, batches = self.main_learner, self.main_learner.batches
         usual = batches.global_batch // (learner.options.parts or batches.ranks * batches.microbatches)
         count = min(max(2, min(PREDICTIONS // learner.positions, MOST_SAMPLES, usual)), learner.samples.test_count)
         with put_back():  # the training draws what it would draw without --survive
@@ -230,7 +230,7 @@ class Comparisons:
 
     def _compute(self) -> dict[int, int]:
         """Run the microbatch forward and backward. Return the results' hashes by their place in the computation."""
-        learner, hashes = self._main, defaultdict[int, int](int)
+        learner, hashes = self.main_learner, defaultdict[int, int](int)
         replica, stage, strategy = learner.replica, learner.partition.stage, learner.strategy
         end = 2 * stage.last + 3  # forward through all parts, the loss, back again, and the gradients of the weights
 
@@ -257,7 +257,7 @@ class Comparisons:
         return hashes
 
     def _microbatch(self, note_loss: Callable[[Any], None], note_gradients: Callable[[Any], None]) -> Microbatch:
-        learner, replica, layout = self._main, self._main.replica, self._main.partition.layout
+        learner, replica, layout = self.main_learner, self.main_learner.replica, self.main_learner.partition.layout
         count, others = count_samples(self._batch), learner.mesh[OWN_SAMPLES[1:]]
         call = Call(
             True,
@@ -287,13 +287,13 @@ class Comparisons:
 
     def _kind(self) -> str:
         """Describe the instruction set, BLAS threads, processor and device, which may change the bits of results."""
-        device = re.sub(r"GPU \d+", "", str(self._main.device))
-        tiles = bfloat16_tiles().name if self._main.precision == "bf16" else ""
+        device = re.sub(r"GPU \d+", "", str(self.main_learner.device))
+        tiles = bfloat16_tiles().name if self.main_learner.precision == "bf16" else ""
         return f"{instruction_set(float64=True)} {tiles} {blas_threads()} {_processor()} {device}"
 
     def _vote(self, sides: tuple[str, ...], hashes: dict[int, int]) -> Dissent | None:
         """Compare the `hashes` of the ranks whose coordinates differ only in the mesh dimensions `sides`."""
-        learner, world = self._main, self._main.world
+        learner, world = self.main_learner, self.main_learner.world
         own = hash_of([np.array(sorted(hashes.items()), np.int64)])
         differ = differs(learner.mesh[sides], own)
         if not (differ if learner.mesh[sides] is world else world.allreduce(np.array([int(differ)]), "max")[0]):

@@ -42,7 +42,7 @@ def batch_norms_checked(model: Layer, strategy: Strategy, mesh: Mesh, options: O
     """
     parts = mesh.sides["data"] * (options.microbatches or 1)
     is_alone = (
-        strategy.of_own_samples and not strategy._between_replicas.traits.mixes_statistics and mesh.sides["data"] > 1
+        strategy.of_own_samples and not strategy.between_replicas.traits.mixes_statistics and mesh.sides["data"] > 1
     )
     if not (is_alone and 0 < (options.global_batch or 0) <= parts):
         yield

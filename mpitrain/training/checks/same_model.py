@@ -78,7 +78,7 @@ def _compare_descriptions(learner: LearnerState) -> None:
 
 
 def _compare_graphs(learner: LearnerState) -> None:
-    world, own = learner.world, learner.strategy._between_replicas.graph_name
+    world, own = learner.world, learner.strategy.between_replicas.graph_name
     if own and differs(world, zlib.crc32(own.encode())):
         first = text_of(world, own)
         line = first_text(

@@ -285,7 +285,7 @@ class Trial:
         if self._model is not learner.model or not (learner.samples.test_count or targets):
             return None
         if loss.is_built_in and (self.form["rows"] < ROWS or learner.partition.whole.size > LARGE):  # which is dear
-            weights = learner.task._loss.class_weights
+            weights = learner.task.objective.class_weights
             return Reading.of((weights, np.array([zlib.crc32(loss.name.encode()) % 97])), None, "fp32", "built-in")
         roots = code_of(loss)
         batch = self._first_held_out if targets is None else self._seeded_batch(targets)
@@ -318,8 +318,8 @@ class Trial:
     def form_of_targets(self) -> InputForm | None:
         """Return the form of the targets in the last step of a stream that holds nothing out; else None."""
         batches, own = self._learner.batches, ""
-        if not self._learner.samples.test_count and batches._of_step and "graph" not in self.form and not self._example:
-            own = json.dumps(form_of_packed(batches._of_step[0].targets))
+        if not self._learner.samples.test_count and batches.of_step and "graph" not in self.form and not self._example:
+            own = json.dumps(form_of_packed(batches.of_step[0].targets))
         return json.loads(first_text(self._world, own) or "null")
 
     def samples(self) -> Reading | None:

@@ -60,7 +60,7 @@ def join_training(world: World, config: Config, path: Path, signals: Signals, gi
             for note in notes_of(trainer.samples):
                 logger.info("%s", note)
             log_account(trainer.samples)
-        with trainer._driven_by_fit():
+        with trainer.driven_by_fit():
             joining.admit(trainer, found)
             summary = joining.train(trainer, [], signals, filled.eval_every, filled.progress)
         trainer.close()

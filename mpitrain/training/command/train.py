@@ -98,7 +98,7 @@ def run_training(
         folder.again = f"continue with --resume {folder.files.path}"
         folder.network = None if config.virtual is None else config.network or "flat"
         announcer = Announcer(config, new=folder.saved is None)
-        score = trainer.task._judged_by.key
+        score = trainer.task.judged_by.key
         mode: Literal["min", "max"] = "max" if trainer.task.higher_is_better(score) else "min"
         stopping = [] if config.patience is None else [EarlyStopping(score, config.patience, mode=mode)]
         try:

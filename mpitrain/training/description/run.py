@@ -124,7 +124,7 @@ class TaskTraits(NamedTuple):
     @classmethod
     def of(cls, task: Task, samples: Any, global_batch: int, has_reference: bool) -> "TaskTraits":
         """Describe a task on some samples."""
-        loss, schema = task._loss, schema_in(samples)
+        loss, schema = task.objective, schema_in(samples)
         name = getattr(samples, "name", type(samples).__name__)
         kind = (schema and schema.task) or ("text" if getattr(samples, "kind", "") == "text" else "numbers")
         is_custom = not (loss.is_built_in or (schema and schema.task))  # the task of a schema brings its loss

@@ -110,11 +110,11 @@ def fit(
         if given is None:
             begin_training(world)
             at_the_end.enter_context(listening_to(world, signals))
-        at_the_end.enter_context(trainer._driven_by_fit())
+        at_the_end.enter_context(trainer.driven_by_fit())
         if join is not None:
             options = replace(options, tensorboard=tensorboard, profile=profile)
             return _fit_joined(trainer, join, path or start, settings, callbacks, signals, options)
-        model = ", ".join(name or type(trainer.model).__name__ for name in trainer._learners)
+        model = ", ".join(name or type(trainer.model).__name__ for name in trainer.bound_learners)
         folder = _open(trainer, model, path, start, settings, callbacks)
         signals.stuck = folder.saved is None
         at_the_end.callback(folder.files.close)
@@ -156,7 +156,7 @@ def _fit_joined(
     from mpitrain.training.loop.joined import Joining
     from mpitrain.training.loop.joined.admission import check_program, rule_of
 
-    world, main = trainer.world, trainer._main
+    world, main = trainer.world, trainer.main_learner
     if other_folder is not None:
         raise UsageError("join=: expected no other folder and no start= with it, since it names the run", agreed=True)
     agreed(world, lambda: check_program(trainer, callbacks))

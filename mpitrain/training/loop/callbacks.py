@@ -214,7 +214,7 @@ class KeepBest(Monitor):
             return
         self._best = standing
         self._about = {"metric": self.metric, "value": standing.value, "step": run.step, "epoch": run.epoch}
-        about, attributes = {**self._about, "loss": standing.loss}, trainer._attribute_weights(all_come=True)
+        about, attributes = {**self._about, "loss": standing.loss}, trainer.attribute_weights(all_come=True)
         agreed(run.world, lambda: refuse_lacking(attributes))  # no checkpoint may have these weights
 
         def write() -> None:
@@ -251,7 +251,7 @@ def _results_at_start(run: "Run") -> dict[str, float]:
     if (results := from_rank_0(run.world, read)) or not trainer.held_out_count:
         return dict(results)
     with ExitStack() as stack:
-        for learner in trainer._learners.values():
+        for learner in trainer.bound_learners.values():
             stack.enter_context(learner.statistics_kept())
         evaluated = dict(trainer.evaluate().metrics)
     return dict(from_rank_0(run.world, lambda: evaluated))

@@ -71,10 +71,10 @@ class CarriedState:
     def __init__(self, trainer: BaseTrainer, hooks: Hooks):
         self._trainer, self._hooks, self._saved = trainer, hooks, RankState({})
         self._watches = _watches_of_callbacks(hooks.by_name)
-        models = [model for one in trainer._learners.values() for model in (one.model, one.given.model)]
+        models = [model for one in trainer.bound_learners.values() for model in (one.model, one.given.model)]
         trained = {id(layer) for model in models for _, layer in descendants(model)}
         trained |= {
-            id(one) for learner in trainer._learners.values() for one in optimisers_in(learner.update.optimiser)
+            id(one) for learner in trainer.bound_learners.values() for one in optimisers_in(learner.update.optimiser)
         }
         functions = _functions_of(trainer)
         for name, function in functions.items():
@@ -267,7 +267,7 @@ class CarriedState:
         if self._steps == 1:  # a library may fill a cache at the first call
             for path in (path for path in self._kept if path.startswith("function")):
                 self._kept[path].note_checksums()
-        if self._steps > 2 or not any(one.attributes.has_layers for one in self._trainer._learners.values()):
+        if self._steps > 2 or not any(one.attributes.has_layers for one in self._trainer.bound_learners.values()):
             return
         before, self._foreign = self._foreign, _foreign_objects(self._layers())
 
@@ -282,7 +282,7 @@ class CarriedState:
             refuse()
 
     def _layers(self) -> dict[str, Attributes]:
-        learners = self._trainer._learners.values()
+        learners = self._trainer.bound_learners.values()
         return {path: watch for one in learners for path, watch in one.attributes.working().items()}
 
     def _refuse_now(self) -> None:
@@ -331,10 +331,10 @@ def _watches_of_variables(
 
 def _functions_of(trainer: BaseTrainer) -> dict[str, Any]:
     """Return the loss, the schedules, the step and the custom optimisers' steps, by name. Some are numbers or None."""
-    loss = trainer.task._loss.function
+    loss = trainer.task.objective.function
     functions: dict[str, Any] = {"loss": loss.function if isinstance(loss, FunctionLoss) else loss}
-    functions |= {f"lr {name}".strip(): one.rate for name, one in trainer._learners.items()}
-    for name, learner in trainer._learners.items():
+    functions |= {f"lr {name}".strip(): one.rate for name, one in trainer.bound_learners.items()}
+    for name, learner in trainer.bound_learners.items():
         custom = (one for one in optimisers_in(learner.update.optimiser) if not is_ours(type(one)))
         functions |= {f"optimiser {name}{type(one).__name__}": one.step for one in custom}
     return functions | {"step": getattr(trainer, "_step", None)}

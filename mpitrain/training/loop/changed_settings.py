@@ -17,7 +17,7 @@ def changed_settings(trainer: BaseTrainer, description: StoredRun) -> dict[str, 
     """Return the settings of the layers and optimisers that differ from a run's `description`, by learner and path."""
     found: dict[str, Any] = {}
     for name, first in learners_of(description).items():
-        learner = trainer._learners[name]
+        learner = trainer.bound_learners[name]
         now = stored_network(describe_network(learner.given.model))
         paths = [path for path, one in first["network"].items() if path in now and now[path] != one]
         own = {path: now[path].get("settings", {}) for path in paths}
@@ -31,7 +31,7 @@ def changed_settings(trainer: BaseTrainer, description: StoredRun) -> dict[str, 
 def restore_settings(trainer: BaseTrainer, description: StoredRun, last: Mapping[str, Any]) -> None:
     """Give built-in layers and optimisers the numbers of `changed_settings`, unless the program has set them anew."""
     for name, first in learners_of(description).items():
-        learner = trainer._learners[name]
+        learner = trainer.bound_learners[name]
         parts: dict[str, Any] = dict(descendants(learner.given.model)) | {OPTIMISER: learner.update.plain}
         began = first["network"] | {OPTIMISER: first["optimiser"]}
         for path, settings in last.get(name, {}).items():

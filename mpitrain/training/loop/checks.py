@@ -47,9 +47,9 @@ class HardwareChecks:
         self._trainer, self._survives, self._before_end = trainer, attempt is not None, before_end
         self._comparisons = Comparisons(trainer, keeps_gradients=may_differ)
         self._may_differ = may_differ
-        networks = trainer._learners.values()
+        networks = trainer.bound_learners.values()
         parts = [
-            (one.strategy._between_replicas, one.update.plain, getattr(one.strategy.feedback, "compressor", one))
+            (one.strategy.between_replicas, one.update.plain, getattr(one.strategy.feedback, "compressor", one))
             for one in networks
         ]
         self._has_own_update = not all(is_ours(type(part)) for some in parts for part in some)
@@ -80,7 +80,7 @@ class HardwareChecks:
         if (found := self._comparisons.of_replicas()) is None:
             return
         line = f"step {trainer.done}: the parameters or the optimiser's state of {found} differ from {_others(found)}"
-        drifts = any(drifting_algorithm(one.strategy) for one in trainer._learners.values())
+        drifts = any(drifting_algorithm(one.strategy) for one in trainer.bound_learners.values())
         if not self._has_own_update and first_rank(trainer.world, drifts) is None:
             self._end("bits", found, line, CHECK_MEMORY)
         self._compares_cores = False
@@ -94,7 +94,7 @@ class HardwareChecks:
     def _distance(self) -> float:
         """Return the largest distance of a replica's parameters from those of the first, by their norm. Collective."""
         trainer, distance = self._trainer, 0.0
-        for learner in (one for one in trainer._learners.values() if one.is_replicated):
+        for learner in (one for one in trainer.bound_learners.values() if one.is_replicated):
             own = np.array(to_host(learner.strategy.masters), float)
             first = trainer.mesh[learner.partition.sides.same_state].bcast(own.copy())
             distance = max(distance, float(np.linalg.norm(own - first) / (np.linalg.norm(first) or 1.0)))
@@ -102,7 +102,7 @@ class HardwareChecks:
 
     def _check_copies(self, at_start: bool = False) -> None:
         """Compare the copies of parameters within each replica. End the run, unless they differ by rounding."""
-        trainer, learner, world = self._trainer, self._trainer._main, self._trainer.world
+        trainer, learner, world = self._trainer, self._trainer.main_learner, self._trainer.world
         distance, name = learner.copies(learner.partition.sharings).farthest(learner.strategy.masters)
         if not (most := world.allreduce(np.array([distance]), "max")[0]):
             return

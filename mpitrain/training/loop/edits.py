@@ -50,14 +50,14 @@ class ProgramTrials:
     def __init__(self, trainer: BaseTrainer, has_callbacks: bool):
         self._trainer, self._has_callbacks = trainer, has_callbacks  # of the program's own
         self._first_step: Reading | None = None
-        self._trials = {name: Trial(learner) for name, learner in trainer._learners.items()}
+        self._trials = {name: Trial(learner) for name, learner in trainer.bound_learners.items()}
         self._samples = trainer.samples
         self._loaded: dict[str, Readings] = {}  # of the models, with the stored weights and before any callback
         self._first = {name: self._first_readings(name) for name in self._trials}
 
     def renew(self) -> None:
         """Try the learners as they are now, after an upgrade has given them other parts or samples."""
-        self._trials = {name: Trial(learner) for name, learner in self._trainer._learners.items()}
+        self._trials = {name: Trial(learner) for name, learner in self._trainer.bound_learners.items()}
         if self._samples is not self._trainer.samples:
             self._samples = self._trainer.samples
             for name, trial in self._trials.items():
@@ -65,7 +65,7 @@ class ProgramTrials:
 
     def _first_readings(self, name: str) -> Readings:
         trial, own = self._trials[name], Readings()
-        if has_custom_code(self._trainer._learners[name].model):
+        if has_custom_code(self._trainer.bound_learners[name].model):
             with trial.without_zeros():
                 if trial.has_state_outside():
                     raise UsageError(f"{_model(name)} {STATE_OUTSIDE}", agreed=True)
@@ -83,12 +83,12 @@ class ProgramTrials:
         trainer, own = self._trainer, dict[str, Readings]()
         names = [
             name
-            for name, one in trainer._learners.items()
+            for name, one in trainer.bound_learners.items()
             if has_custom_code(one.model) or (one.strategy.alike and one.partition.whole.size <= LARGE)
         ]
         if names:
             with ExitStack() as stack:
-                for learner in trainer._learners.values():
+                for learner in trainer.bound_learners.values():
                     stack.enter_context(learner.statistics_kept())
                 stack.enter_context(trainer.consensus())
                 for name, trial in ((name, self._trials[name]) for name in names):
@@ -173,7 +173,7 @@ class ProgramTrials:
     def edits_at_start(self, stored: Notes, new_data: bool = False) -> Iterator[str]:
         """Yield a sentence for each edit that shows without the stored weights. Class weights may follow `new_data`."""
         for name in filter(stored.__contains__, self._trials):
-            follows_data = new_data and self._trainer.task._loss.class_weights is not None
+            follows_data = new_data and self._trainer.task.objective.class_weights is not None
             if self._differs(stored, name, "loss") and not follows_data:
                 yield OTHER_LOSS
             if self._begins_alike(stored, name) and self._differs(stored, name, "training"):
@@ -192,7 +192,7 @@ class ProgramTrials:
 
         No other trial shows what the code of a `StepTrainer` computes, or a backward.
         """
-        trainer, learners = self._trainer, self._trainer._learners.values()
+        trainer, learners = self._trainer, self._trainer.bound_learners.values()
         if not self._is_custom or isinstance(trainer.samples, Stream) or not is_ours(type(trainer.strategy)):
             return take()
         if not trainer.strategy.alike or trainer.mesh.sides["data"] < trainer.world.size:
@@ -216,13 +216,13 @@ class ProgramTrials:
     def _is_custom(self) -> bool:
         """Whether a step runs a model, a loss or a step of the program's own."""
         trainer = self._trainer
-        return trainer.description.own_step or has_custom_code(trainer.model) or not trainer.task._loss.is_built_in
+        return trainer.description.own_step or has_custom_code(trainer.model) or not trainer.task.objective.is_built_in
 
     @property
     def _code(self) -> list[Any]:
         trainer = self._trainer
-        rates = (one.rate for one in trainer._learners.values())
-        return [trainer.model, getattr(trainer, "_step", None), *code_of(trainer.task._loss), *rates]
+        rates = (one.rate for one in trainer.bound_learners.values())
+        return [trainer.model, getattr(trainer, "_step", None), *code_of(trainer.task.objective), *rates]
 
     def edits_of_steps(self, stored: Notes, has_ended: bool) -> list[str]:
         """Take the first step again, and undo it. Return a sentence if its results are others.
@@ -247,7 +247,7 @@ class ProgramTrials:
 
     def edits_of_models(self, stored: Notes) -> list[str]:
         """Return a sentence for each model that computes something else with the stored weights, which it has now."""
-        if not any(has_custom_code(one.model) for one in self._trainer._learners.values()):
+        if not any(has_custom_code(one.model) for one in self._trainer.bound_learners.values()):
             return []
         self._loaded = self._outputs()
         return [

@@ -31,7 +31,7 @@ class StepProfile:
         left = trainer.batches.last - trainer.done
         self._first = trainer.done + max(0, min(WARM_UP, left - 1))
         self._end = min(self._first + STEPS, trainer.batches.last)
-        parts = [part for one in trainer._learners.values() for part in one.partition.stage.parts]
+        parts = [part for one in trainer.bound_learners.values() for part in one.partition.stage.parts]
         self._profile = LayerProfile(parts, trainer.world.wait_for_compute)
         self._steps: list[StepDone] = []
 

@@ -242,7 +242,9 @@ def resume(trainer: BaseTrainer, folder: OpenFolder) -> list[str]:
     """Load the folder's checkpoint into the trainer, if there is one; return what has changed since. Collective."""
     saved, world = folder.saved, trainer.world
     changed = [] if saved is None else _load(trainer, folder, saved)
-    earlier = with_earlier(trainer._main.split_at_start if saved is None else notes_of(world, saved).get("split", {}))
+    earlier = with_earlier(
+        trainer.main_learner.split_at_start if saved is None else notes_of(world, saved).get("split", {})
+    )
     folder.split = from_rank_0(world, lambda: split_of(trainer.samples, earlier))
     return changed
 
@@ -330,7 +332,7 @@ def _keep_chosen_mesh(trainer: BaseTrainer, saved: Checkpoint) -> None:
     """Go back to the run's choice of mesh="auto": microbatches and replicas may change the result. Collective."""
     chosen, now = saved.origin.description.get("options", {}).get("chosen"), trainer.options.chosen
     if now and chosen not in (None, now) and saved.origin.ranks == trainer.world.size:
-        trainer._main.plan_again(chosen, agreed(trainer.world, Weights(saved, latest=True).stand_ins))
+        trainer.main_learner.plan_again(chosen, agreed(trainer.world, Weights(saved, latest=True).stand_ins))
         trainer._connect()
         close_when_unused(trainer.world, trainer, trainer.resources.close, trainer.mesh)
 

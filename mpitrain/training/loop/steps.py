@@ -207,7 +207,7 @@ class TrainingLoop(Run):
 
     def state_bytes(self) -> int:
         """Return the bytes of the strategies' states, and of the forward and backward that compare the cores."""
-        strategies = [one.strategy for one in self.trainer._learners.values()]
+        strategies = [one.strategy for one in self.trainer.bound_learners.values()]
         return sum(2 * 4 * one.layout.count + sum(array.nbytes for array in one.state().values()) for one in strategies)
 
     def checkpoint_state(self) -> dict[str, Any]:
@@ -255,7 +255,7 @@ class TrainingLoop(Run):
             batches = trainer.batches
             self._screen = display(self.world, progress, batches.epochs, batches.last, trainer.task.score, is_virtual)
             at_the_end.callback(self._screen.close)
-            if not (self._hooks.has_custom_code or trainer._runs_program):
+            if not (self._hooks.has_custom_code or trainer.runs_program):
                 at_the_end.enter_context(trainer.passes.undisturbed())
             with signals.seen_to():
                 self._checks.check_at_start()
@@ -345,8 +345,8 @@ class TrainingLoop(Run):
         by_data = trainer.strategy.alike and trainer.mesh.sides["data"] == world.size
         by_data = by_data and not trainer.description.own_step  # which waits at each update
         self._shares = TimeShares(world, PARTS if by_data else TOGETHER, self._timeline)
-        trainer._products.has_had_any = False  # as the shares, of these steps alone
-        trainer._products.large_seconds = 0.0
+        trainer.products.has_had_any = False  # as the shares, of these steps alone
+        trainer.products.large_seconds = 0.0
         self._stepped_at = world.now()
         self._saves_first = self._opened.network is None  # before the next evaluation
         self._saving_seconds = 0.0  # that this took the last time
@@ -425,7 +425,7 @@ class TrainingLoop(Run):
 
     def _evaluate_written(self) -> None:
         """Evaluate the last weights again, after a callback has changed them: the summary is of what is stored."""
-        self.trainer._settle_writes()
+        self.trainer.settle_writes()
         self._checks.check_replicas()
         if self._held_out[1] is not None:
             self._held_out = self.step, self.trainer.evaluate()
@@ -439,7 +439,7 @@ class TrainingLoop(Run):
         return self._totals.over(self.world, trainer.mesh.size(INSIDE), trainer.replica.terms.has_modules)
 
     def _own_sent_bytes(self) -> int:
-        return sum(one.traffic.sent.total() for one in self.trainer._learners.values())
+        return sum(one.traffic.sent.total() for one in self.trainer.bound_learners.values())
 
     def _sent_bytes(self) -> dict[str, float]:
         """Return the field `sent_bytes`; none if an earlier release has begun the run. Collective."""
@@ -518,16 +518,16 @@ class TrainingLoop(Run):
         trainer = self.trainer
         is_watched = self._hooks.has_custom(hook) or trainer._is_left_to_program
         if is_watched:
-            trainer._watch_writes()
+            trainer.watch_writes()
         self._hooks.call(hook, arguments, agreeing, **how)
         if is_watched and not trainer._is_left_to_program:
-            trainer._end_watch()
+            trainer.end_watch()
 
     def _writes_in(
         self, hook: str, arguments: Callable[[], tuple[Any, ...]], agreeing: bool = False, **how: Any
     ) -> bool:
         """Do as `_call`. Return whether a callback has changed the model on any rank. Collective."""
-        learners = list(self.trainer._learners.values()) if self._hooks.has_custom(hook) else []
+        learners = list(self.trainer.bound_learners.values()) if self._hooks.has_custom(hook) else []
         before = list(map(checksums_of, learners))
         self._call(hook, arguments, agreeing, **how)
         return bool(learners) and first_rank(self.world, before != list(map(checksums_of, learners))) is not None
@@ -565,7 +565,7 @@ class TrainingLoop(Run):
     def _report(self, epoch_ended: bool, evaluate: bool) -> None:
         """Evaluate, sum up an epoch, or both; write the line and show it. Collective."""
         trainer, totals = self.trainer, self._all_totals()
-        trainer._settle_writes()
+        trainer.settle_writes()
         apart = distance_of(trainer)
         held_out = self._evaluate(totals) if evaluate else None
         results = {f"test_{name}": value for name, value in held_out.metrics.items()} if held_out else {}
@@ -602,7 +602,9 @@ class TrainingLoop(Run):
             held_out = self.trainer.evaluate() if self.trainer.held_out_count else None
         if held_out is not None and not math.isfinite(held_out.loss):
             symptom = f"the held-out {held_out.main} is {held_out.loss}"
-            diagnosis = Diagnosis(self.trainer._main, self.step, symptom, self.trainer.last_loss, is_held_out=True)
+            diagnosis = Diagnosis(
+                self.trainer.main_learner, self.step, symptom, self.trainer.last_loss, is_held_out=True
+            )
             raise diagnosis.error(lambda search: self.trainer.evaluate())
         self._held_out = self.step, held_out
         if self._evaluated != self.step:
@@ -624,7 +626,7 @@ class TrainingLoop(Run):
                     self._written_after = self.step
             self._evaluated = self.step
             if self._hooks.has_custom("after_evaluation"):  # its writes may be saved before the next step
-                self.trainer._settle_writes()
+                self.trainer.settle_writes()
                 self._checks.check_replicas()
         return held_out
 
@@ -638,7 +640,7 @@ class TrainingLoop(Run):
             self.trainer._asked_to_end = None
 
     def _check_hardware(self, compares_cores: bool = True) -> None:
-        self.trainer._settle_writes()
+        self.trainer.settle_writes()
         with self._life.not_useful():
             self._checks.check(compares_cores)
 
@@ -682,7 +684,7 @@ class TrainingLoop(Run):
         self._questions.close()
         seconds = world.now() - self._opened.began
         summary = self._write_result(seconds)
-        averaging = [one.writes for one in trainer._learners.values() if one.options.average]
+        averaging = [one.writes for one in trainer.bound_learners.values() if one.options.average]
         before = [one.checksum_of_all() for one in averaging]
         if self._writes_in("on_end", lambda: (self,)):
             if first_rank(world, before != [one.checksum_of_all() for one in averaging]) is not None:

@@ -54,7 +54,7 @@ NO_LARGE_PRODUCT = f"no effect: no product of a step has {LEAST_SIDE} rows and c
 def digest(trainer: BaseTrainer) -> str:
     """Return the SHA-256 of the first replica's parameters, which only rank 0 gathers. Collective."""
     found = hashlib.sha256()
-    for learner in trainer._learners.values():
+    for learner in trainer.bound_learners.values():
         for _, block in learner.parameter_blocks(to_all=False):
             found.update(block.data)
     return text_of(trainer.world, found.hexdigest())
@@ -62,8 +62,8 @@ def digest(trainer: BaseTrainer) -> str:
 
 def replicas_alike(trainer: BaseTrainer) -> bool:
     """Return whether all ranks that hold the same parameters have the same bits of them. Collective."""
-    arrays = [one.strategy.masters for one in trainer._learners.values() if one.is_replicated]
-    for frozen in (one.replica.frozen for one in trainer._learners.values()):
+    arrays = [one.strategy.masters for one in trainer.bound_learners.values() if one.is_replicated]
+    for frozen in (one.replica.frozen for one in trainer.bound_learners.values()):
         arrays += [] if frozen.is_divided else [piece.array for _, piece in frozen.pieces()]
     return first_rank(trainer.world, differs(trainer.mesh[trainer.partition.sides.same_state], hash_of(arrays))) is None
 
@@ -74,7 +74,7 @@ def distance_of(trainer: BaseTrainer) -> float | None:
         return None
     from mpitrain.training.scoring.own_scores import consensus_distance
 
-    return consensus_distance(trainer._main)
+    return consensus_distance(trainer.main_learner)
 
 
 def describe_kernels(precision: str = "fp32") -> str:
@@ -100,7 +100,7 @@ def summarise(
     steps = spent.step_seconds  # none, if the run had taken all of them, but was cut before its end
     world, shares, score, memory = trainer.world, spent.total, trainer.task.score, trainer.device.memory()
     rate, own = spent.samples / sum(steps) if sum(steps) else None, dict[str, Any]()
-    if (survivors := trainer._main.survivors) is not None:
+    if (survivors := trainer.main_learner.survivors) is not None:
         own["faults"] = survivors.summary()
         rate = rate if survivors.is_alive else None
         steps = vector_from(world, np.array(steps, float), first_rank(world, survivors.is_alive) or 0).tolist()
@@ -126,7 +126,7 @@ def summarise(
     with nullcontext() if trainer.strategy.alike else trainer.strategy.consensus():
         found = digest(trainer)
         same = replicas_alike(trainer)
-    has_skipped = any(one.passes.has_skipped for one in trainer._learners.values())
+    has_skipped = any(one.passes.has_skipped for one in trainer.bound_learners.values())
     flops, skipping = combined(world, [float(trainer.flops), has_skipped])
     flops /= world.size
     if rate and getattr(trainer.samples, "kind", None) == "text" and trainer.batches.predictions:
@@ -135,7 +135,7 @@ def summarise(
         own |= _share_of_peak(trainer, 0.0 if skipping else flops * world.size, sum(steps))
     metrics = {"loss": math.nan} if held_out is None else held_out.metrics
     results = {f"test_{name}": value if math.isfinite(value) else None for name, value in metrics.items()}
-    on_host, networks = trainer.device.xp is np, trainer._learners
+    on_host, networks = trainer.device.xp is np, trainer.bound_learners
     kernels = "; ".join(different_texts(world, describe_kernels(trainer.precision)))
     if trainer.description.own_step:
         own |= {"learners": list(networks), "test_loss": None}
@@ -175,7 +175,7 @@ def summarise(
         "algorithm": trainer.strategy.algorithms,
         "algorithm_why": trainer.strategy.why if trainer.parts is None else "proved to sum in the fixed tree",
         "engine": trainer.strategy.engines if trainer.strategy.world.size > 1 else world.engine,
-        "strategy": type(trainer.strategy._between_replicas).__name__,
+        "strategy": type(trainer.strategy.between_replicas).__name__,
         **count_bytes(world, [one.traffic for one in networks.values()]),
         "exchanges": trainer.done // trainer.strategy.every,
         "replicas_alike": same,
@@ -196,13 +196,13 @@ def _share_of_peak(trainer: BaseTrainer, flops: float, seconds: float) -> dict[s
 
 def _faster_tiles(trainer: BaseTrainer, seconds: float) -> str:
     """Return the tiles for bfloat16, if large products took half of the `seconds` of this rank's steps; else ""."""
-    is_worth_it = seconds > 0 and trainer._products.large_seconds >= seconds / 2
+    is_worth_it = seconds > 0 and trainer.products.large_seconds >= seconds / 2
     return bfloat16_tiles().name if is_worth_it and trainer.options.optimiser != "lbfgs" else ""
 
 
 def _has_had_no_integers(trainer: BaseTrainer) -> bool:
     """Return whether the compiled kernels have computed no product of a step on integers, on any rank. Collective."""
-    return first_rank(trainer.world, trainer._products.has_had_any or compiled() is None) is None
+    return first_rank(trainer.world, trainer.products.has_had_any or compiled() is None) is None
 
 
 def _own_scores(trainer: BaseTrainer, held_out: Evaluation | None, score: Score) -> dict[str, Any]:
@@ -230,7 +230,7 @@ def describe_own_scores(summary: Mapping[str, Any]) -> str:
 
 def _judge(trainer: BaseTrainer, held_out: Evaluation) -> dict[str, Any]:
     """Describe the result by which the run is compared with others. It has a `batch` if it depends on that."""
-    judge = trainer.task._judged_by
+    judge = trainer.task.judged_by
     return {
         "key": judge.key,
         "label": judge.label,

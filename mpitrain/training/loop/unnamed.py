@@ -71,7 +71,7 @@ class UnnamedRun:
         trainer, world = self._trainer, self._trainer.world
         earlier = []
         if from_rank_0(world, self._name_by_job):
-            own = checksum(one.strategy.masters for one in trainer._learners.values())
+            own = checksum(one.strategy.masters for one in trainer.bound_learners.values())
             weights = int(world.allreduce(np.array([own]))[0])
             earlier = from_rank_0(world, lambda: self._list_earlier(weights))
         found = [(path_of_rank_0(world, path), is_known) for path, is_known in earlier]

@@ -212,7 +212,7 @@ class Replica:
         self.frozen = frozen
 
     def _take_task(self, task: Task) -> None:
-        self.task, self.objective = task, for_model(task._loss, self.model)
+        self.task, self.objective = task, for_model(task.objective, self.model)
         if (weights := self.objective.class_weights) is not None:  # so that no step copies them to the device
             self.objective = replace(self.objective, class_weights=self.device.array(weights))
 

@@ -42,7 +42,7 @@ def details_of(tally: Tally, score: Score, loss: float, value: float, schema: Sc
         if isinstance(tally, Classes):
             details = _of_classes(tally, schema.classes if schema else ())
         elif isinstance(tally, Numbers):
-            details = _of_numbers(tally, value, schema._target_names if schema else ())
+            details = _of_numbers(tally, value, schema.target_names if schema else ())
         else:
             details = _of_tokens(tally, score, loss)
     return dict(_plain(details | {"shown_guess": score.shown(details["guess"])}))

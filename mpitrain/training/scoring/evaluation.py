@@ -108,14 +108,14 @@ class Evaluation(_LossAndScore):
         Returns:
             The details, identical on all ranks. None if the task has a custom score or no score, and is no forecast.
         """
-        learner = trainer._main
+        learner = trainer.main_learner
         if self._tallies is None or (self._tallies.kind is None and self._lead_times is None):
             return None
         world, task, details = learner.world, learner.task, None
         if (tally := self._tallies.total(world)) is not None:
             loss = self.loss - sum(self.terms.values())
             details = details_of(tally, task.score, loss, self.score, schema_in(learner.samples))
-            details |= {} if task._loss.class_weights is None else {"class_weights": True}
+            details |= {} if task.objective.class_weights is None else {"class_weights": True}
         if self._lead_times is not None:
             field = _first_field(trainer)
             details = with_forecast(details, self._lead_times, field, learner.scaling) if world.rank == 0 else None
@@ -126,7 +126,7 @@ class Evaluation(_LossAndScore):
 
 def evaluate(trainer: HasLearners) -> Evaluation:
     """Evaluate the model on the held-out samples, and each replica's model if the replicas differ. Collective."""
-    learner = trainer._main
+    learner = trainer.main_learner
     evaluation = _evaluate(trainer)
     if not learner.strategy.alike and math.isfinite(evaluation.loss):
         evaluation.own = score_own_models(learner, _evaluated(learner), evaluation.score, partial(_evaluate, trainer))
@@ -145,7 +145,7 @@ def _evaluate(trainer: HasLearners, some: Sequence[range] = (), alone: bool = Fa
     Given `some` ranges of samples, return only their loss and score; NaN if no target counts.
     If `alone`, each replica evaluates all these samples with its local model.
     """
-    learner = trainer._main
+    learner = trainer.main_learner
     samples, batches, task = learner.samples, learner.batches, learner.task
     windows, world = some or _evaluated(learner), learner.mesh[INSIDE] if alone else learner.world
     held_out = sum(map(len, windows))
@@ -189,7 +189,7 @@ def _evaluate(trainer: HasLearners, some: Sequence[range] = (), alone: bool = Fa
     learner.replica.terms.begin()
     batches.count_held_out()
     in_shares = chain.from_iterable(_microbatches(trainer, window, score, loads, alone) for window in windows)
-    for part, found in _run(trainer, in_whole_batches() if task._loss.sees_whole_batch else in_shares, alone):
+    for part, found in _run(trainer, in_whole_batches() if task.objective.sees_whole_batch else in_shares, alone):
         totals[part][:2] += found
     loss_sum, score_sum, count = sum_of_parts(world, totals, parts, 3).tolist()
     if not count and some:
@@ -218,7 +218,7 @@ def _keep(pieces: Pieces, part: int, output: Any, batch: Batch, call: Call) -> S
 
 def _first_field(trainer: HasLearners) -> tuple[Batch, np.ndarray]:
     """Return the first held-out sample, and the model's output for it; both normalised. Collective."""
-    learner = trainer._main
+    learner = trainer.main_learner
     batch = learner.batches.checked(learner.samples.test_batch(slice(0, 1)))
     with learner.statistics_kept():
         return batch, flattened(predict(trainer, batch.inputs, None, Scaling()))[0][0]
@@ -226,7 +226,7 @@ def _first_field(trainer: HasLearners) -> tuple[Batch, np.ndarray]:
 
 def predict(trainer: HasLearners, inputs: Any, mask: Any, scaling: Scaling | None = None) -> Any:
     """Return the model's outputs for raw `inputs`, by default with the trainer's `scaling`. Collective."""
-    learner = trainer._main
+    learner = trainer.main_learner
     scaling = learner.scaling if scaling is None else scaling
     raw, replica, batches = RawInputs.on_all(learner.world, inputs, mask), learner.replica, learner.batches
     shares = _fixed_parts(learner) or batches.ranks
@@ -243,7 +243,7 @@ def predict(trainer: HasLearners, inputs: Any, mask: Any, scaling: Scaling | Non
     member = Member(passes, partial(raw.read, learner.model, scaling, wide_type(replica.values.dtype)), finish)
     replica.resume()
     found = None
-    trainer._compare_attributes()
+    trainer.compare_attributes()
     with (
         trainer.consensus(),
         replica.computing_all(),
@@ -260,7 +260,7 @@ class _TrainerInference(Inference):
     """A trainer's forward passes, which a signal may end. `nested` gives arrays the structure of the outputs."""
 
     def __init__(self, trainer: HasLearners):
-        learner = trainer._main
+        learner = trainer.main_learner
         call = Call(False, trainer.seed, trainer.done, forgetting=True)
         super().__init__(learner.replica, learner.mesh, learner.precision, call)
         self._asked_to_end = trainer._asked_to_end
@@ -291,14 +291,14 @@ def _run(trainer: HasLearners, microbatches: Dealt, alone: bool) -> list[tuple[i
     Between microbatches the ranks compare `trainer._asked_to_end()`, if `fit` has set it. If it is true on any rank,
     all raise `EvaluationCutShort` and leave the trainer unchanged. If `alone`, the replicas' models are not averaged.
     """
-    learner = trainer._main
+    learner = trainer.main_learner
     world, asked_to_end = learner.world, trainer._asked_to_end
     statistics = learner.replica.buffers.copy()
     sums: list[tuple[int, list[float]]] = []
     questions = deque[Work]()
     cut_short = False
     learner.passes.make_room()
-    trainer._compare_attributes()
+    trainer.compare_attributes()
     with nullcontext() if alone else trainer.consensus(), Products(learner.precision):
         for part, make in microbatches:
             if sums and asked_to_end is not None:
@@ -330,7 +330,7 @@ def _microbatches(
     All ranks yield equally many. `finish` gets the part number and the output of each microbatch. `loads` counts the
     tokens of each expert. If `alone`, each replica gets the whole window.
     """
-    learner = trainer._main
+    learner = trainer.main_learner
     batches, replica, count = learner.batches, learner.replica, len(window)
 
     def computed(flops: float) -> None:
@@ -443,8 +443,8 @@ class MetricSums:
             return outputs, unpacked_targets(targets)
 
         for metric in self.metrics:
-            given = (output, batch) if metric._reads_batch else taken(metric.whole)
-            if not metric._reads_batch and not is_ours(
+            given = (output, batch) if metric.reads_batch else taken(metric.whole)
+            if not metric.reads_batch and not is_ours(
                 metric.sums
             ):  # it may write into its arguments, which may be the held-out data themselves
                 given = mapped(lambda one: one.copy() if isinstance(one, np.ndarray) else one, given)
@@ -476,7 +476,7 @@ class MetricSums:
                     agreed=True,
                 )
             total = sum_of_parts(world, self.sums[metric.name], self.parts, math.prod(shape)).reshape(shape)
-            if metric._reads_batch:
+            if metric.reads_batch:
                 self.total_of_batches = total
             with np.errstate(divide="ignore", invalid="ignore"):  # 0 / 0 is NaN: not defined yet
                 found[metric.name] = _single_number(metric.name, metric.value(total))

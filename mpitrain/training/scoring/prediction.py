@@ -55,7 +55,7 @@ class Inference:
     def __init__(self, replica: Replica, mesh: Mesh, precision: str, call: Call = INFERENCE):
         self.mesh = mesh
         self._replica = replica
-        self._products = Products(precision)
+        self.products = Products(precision)
         self._call = call
 
     def outputs(self, batch: Batch, samples: range, counts: tuple[int, ...]) -> Any:
@@ -73,7 +73,7 @@ class Inference:
             self.mesh.world.compute(flops=flops)
 
         call = self._call._replace(samples=np.array(samples, np.int64), counts=counts)
-        with self._products:
+        with self.products:
             replica.partition.stage.run([replica.microbatch(lambda: batch, call, keep, computed, targets=False)])
         replica.partition.waits()  # which would pile up, as would the terms
         replica.terms.begin()

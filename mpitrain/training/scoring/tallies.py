@@ -299,7 +299,7 @@ class Tallies:
     def __init__(self, task: Task, scaling: Scaling):
         self._scaling = scaling
         self.kind: Any = KINDS.get(task.score.key)
-        if task._loss.is_taped and self.kind is not Classes:  # its score has only the name of a function
+        if task.objective.is_taped and self.kind is not Classes:  # its score has only the name of a function
             self.kind = None
         self.reads_outputs = self.kind in (Classes, Numbers)
         self._parts: dict[int, Any] = {}

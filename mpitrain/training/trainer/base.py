@@ -96,16 +96,17 @@ class StepDone(_StepFields):
 class BaseTrainer(FixedArguments, ABC):
     """A run of some `learners` by name; that of a `Trainer` is called "". A subclass says how they step and evaluate.
 
-    `fit` knows a trainer by this class alone. It calls `step` and `evaluate`, and saves the state of the `_learners`.
-    The attributes that describe the data and the ranks are those of the `_main` one: the first with an optimiser.
+    `fit` knows a trainer by this class alone. It calls `step` and `evaluate`, and saves the state of the
+    `bound_learners`. The attributes that describe the data and the ranks are those of the `main_learner`: the first
+    with an optimiser.
     """
 
     def __init__(self, world: World, learners: Mapping[str, BoundLearner]):
         self.world = world
-        self._learners = learners
-        self._main = next(learner for learner in learners.values() if learner.learns)
+        self.bound_learners = learners
+        self.main_learner = next(learner for learner in learners.values() if learner.learns)
         self.resources = Resources(*(learner.resources.close for learner in learners.values()))
-        self._products = Products(self._main.precision)
+        self.products = Products(self.main_learner.precision)
         self.done = 0
         self.last_loss = math.nan
         self._gives_weights = False
@@ -115,7 +116,7 @@ class BaseTrainer(FixedArguments, ABC):
         self._asked_to_end: Callable[[], bool] | None = None  # set by `fit` while a signal may end an evaluation
         self._connect()
         self._is_left_to_program = True  # its code may run between any two steps
-        self._watch_writes()
+        self.watch_writes()
 
     @property
     def _is_under_way(self) -> bool:
@@ -127,7 +128,7 @@ class BaseTrainer(FixedArguments, ABC):
         self._was_fitted = False
         if self._first_step is None:
             self._first_step = self.done
-        for learner in self._learners.values():
+        for learner in self.bound_learners.values():
             if not self._is_fitting:
                 learner.writes.refuse_lost()
             learner.replica.resume()
@@ -136,19 +137,19 @@ class BaseTrainer(FixedArguments, ABC):
     def _evaluating(self) -> Iterator[None]:
         """Let the layers compute with the trainer's weights while this lasts, also if a later one has the model."""
         with ExitStack() as stack:
-            for learner in self._learners.values():
+            for learner in self.bound_learners.values():
                 learner.replica.check_layers()
                 stack.enter_context(learner.writes.with_replaced())
-            self._settle_writes()
+            self.settle_writes()
             if not self._is_fitting and self.done >= self.batches.last:
                 self._check_updated()
-            for learner in self._learners.values():
+            for learner in self.bound_learners.values():
                 stack.enter_context(learner.replica.resumed())
             yield
 
     def _check_updated(self) -> None:
         """Raise `Diverged` if the scale of the loss has skipped each step of some learner. Collective."""
-        for name, learner in self._learners.items():
+        for name, learner in self.bound_learners.items():
             if learner.update.loss_scale is None or not learner.learns:
                 continue
             own = np.array([learner._has_updated, learner.update.skipped], np.int64)
@@ -161,23 +162,23 @@ class BaseTrainer(FixedArguments, ABC):
                     f"or use bf16"
                 )
 
-    def _watch_writes(self, meets: bool = True) -> None:
-        """Look out for writes into the weights, until the next step or `_end_watch`. Collective if it `meets`."""
-        for learner in self._learners.values():
+    def watch_writes(self, meets: bool = True) -> None:
+        """Look out for writes into the weights, until the next step or `end_watch`. Collective if it `meets`."""
+        for learner in self.bound_learners.values():
             if meets and learner.writes.is_open:
                 learner.writes.end()
             learner.writes.begin(meets)
 
-    def _end_watch(self) -> None:
-        """Adopt the writes since `_watch_writes`. Collective."""
-        for learner in self._learners.values():
+    def end_watch(self) -> None:
+        """Adopt the writes since `watch_writes`. Collective."""
+        for learner in self.bound_learners.values():
             if learner.writes.is_open:
                 learner.replica.check_layers()
                 learner.writes.end()
 
-    def _settle_writes(self, all_come: bool = True) -> None:
+    def settle_writes(self, all_come: bool = True) -> None:
         """Adopt the writes so far; a watch goes on. Compare them between the ranks, if these shard or `all_come`."""
-        for learner in self._learners.values():
+        for learner in self.bound_learners.values():
             if learner.writes.pause():
                 learner.writes.begin()
             if all_come or learner.strategy.part is not None:
@@ -187,14 +188,14 @@ class BaseTrainer(FixedArguments, ABC):
         self.passes.confirm_records(all_come)
 
     @contextmanager
-    def _driven_by_fit(self) -> Iterator[None]:
+    def driven_by_fit(self) -> Iterator[None]:
         """Watch no longer between all steps while this lasts, unless a subclass may write there. Collective."""
-        self._end_watch()
+        self.end_watch()
         was_left = self._is_left_to_program
         self._is_fitting = True
         self._is_left_to_program = was_left and not is_ours(type(self))
         try:
-            self._settle_writes()
+            self.settle_writes()
             yield
         finally:
             if self.is_ahead and self.world.size == 1:  # several ranks cannot go on after an error
@@ -204,12 +205,12 @@ class BaseTrainer(FixedArguments, ABC):
             self._is_fitting = False
             self._was_fitted = True
             if was_left:  # after an error, other ranks may not come here
-                self._watch_writes(meets=sys.exception() is None)
+                self.watch_writes(meets=sys.exception() is None)
 
     def _connect(self) -> None:
         """Take over what the learners have, after these have got their parts or other samples."""
-        main = self._main
-        learners = self._learners.values()
+        main = self.main_learner
+        learners = self.bound_learners.values()
         self.model = main.model
         self.options = main.options
         self.seed = main.seed
@@ -241,7 +242,7 @@ class BaseTrainer(FixedArguments, ABC):
             one.writes.hold(one.model, schema, one.statistics_differ, one.attributes)
             held = [*(layer for _, layer in descendants(one.model)), getattr(one, "learner", one)]
             HOLDERS.update({id(thing): self for thing in held})
-        self._compare_attributes()
+        self.compare_attributes()
 
     @abstractmethod
     def step(self, asked: tuple[float, ...] = NOTHING) -> StepDone:
@@ -255,18 +256,18 @@ class BaseTrainer(FixedArguments, ABC):
         """Count the steps that a device has taken, after an error or an interrupt has ended the loop of one rank."""
 
     @property
-    def _runs_program(self) -> bool:
+    def runs_program(self) -> bool:
         """Whether a step or an evaluation calls code of the program, which may change the layers or the samples."""
-        main = self._main
+        main = self.main_learner
         if self.description.own_step or has_users_code(main.replica):
             return True
-        parts = self, self.samples, main.strategy._between_replicas, main.update.plain
+        parts = self, self.samples, main.strategy.between_replicas, main.update.plain
         return self._has_programs_schedule or not all(is_ours(type(part)) for part in parts)
 
     @property
     def _has_programs_schedule(self) -> bool:
         """Whether the program's code gives the rate. It is asked after a step's passes, and may look at them."""
-        return callable(self._main.rate) or "lr" in vars(self)
+        return callable(self.main_learner.rate) or "lr" in vars(self)
 
     @property
     def is_ahead(self) -> bool:
@@ -280,7 +281,7 @@ class BaseTrainer(FixedArguments, ABC):
     @cached_property
     def description(self) -> Description:
         """The run in plain values, as its checkpoints store it."""
-        return self._main.description
+        return self.main_learner.description
 
     def use(self, samples: Any) -> None:
         """Train and evaluate on these `samples` from now on. They must have the shapes of the earlier ones."""
@@ -289,13 +290,13 @@ class BaseTrainer(FixedArguments, ABC):
 
             samples = for_one_run(self.world, samples)
         shown = known_by(self.world, samples, self.mesh, self.options)
-        is_watched = self._main.writes.is_open
-        self._end_watch()
-        for learner in self._learners.values():
+        is_watched = self.main_learner.writes.is_open
+        self.end_watch()
+        for learner in self.bound_learners.values():
             learner.take(samples, shown)
         self._connect()
         if is_watched:
-            self._watch_writes()
+            self.watch_writes()
 
     def _note_rates(self, *rates: float) -> None:
         """Add the learning rates of a step to the hash that `fit` compares between the ranks."""
@@ -303,12 +304,12 @@ class BaseTrainer(FixedArguments, ABC):
 
     def _compare_rates(self) -> None:
         """Raise `UsageError` if the program's code has given the ranks different learning rates. Collective."""
-        if not is_ours(type(self)) or any(callable(one.rate) for one in self._learners.values()):
-            compare_rates(self._main, self.done, self._rates_hash)
+        if not is_ours(type(self)) or any(callable(one.rate) for one in self.bound_learners.values()):
+            compare_rates(self.main_learner, self.done, self._rates_hash)
 
-    def _compare_attributes(self) -> None:
+    def compare_attributes(self) -> None:
         """Find out whether `consensus` must exchange the attributes of custom layers. Collective."""
-        for learner in self._learners.values():
+        for learner in self.bound_learners.values():
             learner.attributes.compare()
 
     def _count_steps(self, done: int) -> None:
@@ -316,11 +317,11 @@ class BaseTrainer(FixedArguments, ABC):
         self.done = done
         if done.bit_count() == 1 or done == self.batches.last:  # ever more rarely
             self._compare_rates()
-            self._compare_attributes()
-        if self._is_left_to_program and not self._main.writes.is_open:  # a replayed step may leave it open
+            self.compare_attributes()
+        if self._is_left_to_program and not self.main_learner.writes.is_open:  # a replayed step may leave it open
             if self.mesh.sides["pipeline"] > 1:  # the stages compute with copies of the layers
-                self._main.attributes._show()
-            self._watch_writes()
+                self.main_learner.attributes._show()
+            self.watch_writes()
 
     @property
     def flops(self) -> float:
@@ -353,17 +354,17 @@ class BaseTrainer(FixedArguments, ABC):
     @property
     def optimisation(self) -> Optimisation:
         """The trainer's options of this group."""
-        return grouped(Optimisation, self.options, self._main.given)
+        return grouped(Optimisation, self.options, self.main_learner.given)
 
     @property
     def parallelism(self) -> Parallelism:
         """The trainer's options of this group."""
-        return grouped(Parallelism, self.options, self._main.given)
+        return grouped(Parallelism, self.options, self.main_learner.given)
 
     @property
     def computation(self) -> Computation:
         """The trainer's options of this group."""
-        return grouped(Computation, self.options, self._main.given)
+        return grouped(Computation, self.options, self.main_learner.given)
 
     @property
     def values(self) -> Array:
@@ -374,10 +375,10 @@ class BaseTrainer(FixedArguments, ABC):
     def parameters(self) -> Iterator[tuple[str, Array]]:
         """Yield the name and the present value of each parameter, in float32. Every rank must take all of them."""
         with ExitStack() as stack:
-            for learner in self._learners.values():
+            for learner in self.bound_learners.values():
                 stack.enter_context(learner.writes.with_replaced())
-            self._settle_writes(all_come=False)
-            blocks = chain.from_iterable(one.parameter_blocks() for one in self._learners.values())
+            self.settle_writes(all_come=False)
+            blocks = chain.from_iterable(one.parameter_blocks() for one in self.bound_learners.values())
             yield from ((name, self.device.xp.asarray(array)) for name, array in join_blocks(blocks, self._shapes))
 
     def weights(self) -> Iterator[tuple[str, np.ndarray]]:
@@ -387,39 +388,39 @@ class BaseTrainer(FixedArguments, ABC):
         `dict(trainer.weights())` does.
         """
         for name, array in join_blocks(self._weight_blocks(), self._shapes):
-            self._learners.get(name.partition(".")[0], self._main).writes.note_given(name, array)
+            self.bound_learners.get(name.partition(".")[0], self.main_learner).writes.note_given(name, array)
             yield name, array
-        yield from self._attribute_weights().items()
+        yield from self.attribute_weights().items()
 
-    def _attribute_weights(self, all_come: bool = False) -> dict[str, np.ndarray]:
+    def attribute_weights(self, all_come: bool = False) -> dict[str, np.ndarray]:
         """Return those of the `weights` that hold the attributes of custom layers, in new memory. Collective."""
-        learners = self._learners.values()
+        learners = self.bound_learners.values()
         found = (one.attributes.weights(one.shapes, partial(take_outputs, one), all_come) for one in learners)
         return {name: array.copy() for arrays in found for name, array in arrays.items()}
 
     def _weight_blocks(self, but: Collection[str] = (), to_all: bool = True) -> Blocks:
         """Yield the `weights` as `BoundLearner.weight_blocks` does. A subclass may have its own `consensus`."""
         with ExitStack() as stack:
-            for learner in self._learners.values():
+            for learner in self.bound_learners.values():
                 stack.enter_context(learner.statistics_kept())
             is_nested = self._gives_weights  # an overridden `consensus` may ask for the weights itself
             if not is_nested:
                 self._gives_weights = True
                 stack.callback(setattr, self, "_gives_weights", False)
             stack.enter_context(BaseTrainer.consensus(self) if is_nested else self.consensus())
-            for learner in self._learners.values():
+            for learner in self.bound_learners.values():
                 yield from learner.weight_blocks(but, to_all)
 
     def gradients(self) -> dict[str, np.ndarray]:
         """Return the gradients of each model's last update by name, on the host. Frozen parameters have none."""
-        learning = (one for one in self._learners.values() if one.learns)
+        learning = (one for one in self.bound_learners.values() if one.learns)
         blocks = chain.from_iterable(one.parameter_blocks(one.strategy.summed(), one.frozen) for one in learning)
         return dict(join_blocks(blocks, self._shapes))
 
     @property
     def _shapes(self) -> dict[str, tuple[int, ...]]:
         """The shapes of all parameters and buffers, in the order of `weights`."""
-        return {name: shape for one in self._learners.values() for name, shape in one.shapes.items()}
+        return {name: shape for one in self.bound_learners.values() for name, shape in one.shapes.items()}
 
     @property
     def held_out_count(self) -> int:
@@ -429,24 +430,24 @@ class BaseTrainer(FixedArguments, ABC):
     @property
     def statistics_differ(self) -> bool:
         """Whether each rank keeps running statistics of its own."""
-        return any(learner.statistics_differ for learner in self._learners.values())
+        return any(learner.statistics_differ for learner in self.bound_learners.values())
 
     def _statistics_differ_in(self, learner: BoundLearner) -> bool:
         """Return whether a learner's statistics differ between ranks. Of an only learner, a subclass may decide."""
-        return self.statistics_differ if len(self._learners) == 1 else learner.statistics_differ
+        return self.statistics_differ if len(self.bound_learners) == 1 else learner.statistics_differ
 
     def lr(self, step: int) -> float:
         """Return the learning rate of a `step`, from 0; of several learners, that of the first with an optimiser."""
-        return self._main.lr(step)
+        return self.main_learner.lr(step)
 
     @contextmanager
     def consensus(self) -> Iterator[None]:
         """Give all replicas the weights that are evaluated, with the mean of their statistics, while this lasts."""
         with ExitStack() as stack:
-            for learner in self._learners.values():
+            for learner in self.bound_learners.values():
                 stack.enter_context(learner.writes.with_replaced())
-            self._settle_writes(all_come=False)
-            for learner in self._learners.values():
+            self.settle_writes(all_come=False)
+            for learner in self.bound_learners.values():
                 stack.enter_context(learner.writes.giving())
                 stack.enter_context(learner.consensus(self._statistics_differ_in(learner)))
             yield
@@ -460,7 +461,7 @@ class BaseTrainer(FixedArguments, ABC):
 
         `with Trainer(...) as trainer` calls this. A trainer that `fit` has trained need not be closed.
         """
-        for learner in self._learners.values():
+        for learner in self.bound_learners.values():
             if learner.writes.pause(meets=False):
                 learner.writes.begin(meets=False)
             learner.batches.close()

@@ -76,7 +76,7 @@ class BoundLearner(LearnerState):
         self.attributes.bind(self.mesh, self.partition, self.device.xp, has_all_weights)
         self.resources.add(self.passes.close, self.strategy.close, self.partition.close, self.replica.frozen.close)
         self._vectors = {
-            name: getattr(self.strategy._between_replicas, name) for name in ("values", "gradients", "masters")
+            name: getattr(self.strategy.between_replicas, name) for name in ("values", "gradients", "masters")
         }
         self.largest_at_start = largest_magnitude(self.strategy.masters)
         self.squares_at_start = squared_norm(self.strategy.masters)
@@ -84,7 +84,7 @@ class BoundLearner(LearnerState):
         self._has_updated = False  # in this process
         self.unused = UnusedParameters(self.passes, self.model, self.frozen) if self.replica.terms.has_modules else None
         self.take(parts.samples, parts.shown)
-        self.strategy._between_replicas._watch_attributes()
+        self.strategy.between_replicas.watch_attributes()
         self.hold_copies_together(every=False)
         check_one_model(self)
         self.survivors = survivors_of(self.mesh, self.replica, self.strategy, run.own_step)
@@ -132,7 +132,7 @@ class BoundLearner(LearnerState):
         self.shown = shown
         self.batches = self.passes.deal(samples, task.ignored_label)
         self.replica.slab = self.batches.slab
-        if task._loss.sees_whole_batch:
+        if task.objective.sees_whole_batch:
             self.batches.keep_padding()
         self.executor = Executor(self.passes, self.batches, self.unused)
         if self.update.repeats_passes:
@@ -192,7 +192,7 @@ class BoundLearner(LearnerState):
 
         Likewise if it keeps state that no checkpoint can hold. Call this after each step.
         """
-        strategy = self.strategy._between_replicas
+        strategy = self.strategy.between_replicas
         for name, vector in self._vectors.items():
             if getattr(strategy, name) is not vector:
                 raise UsageError(
@@ -204,7 +204,7 @@ class BoundLearner(LearnerState):
 
     def has_diverged(self, loss: float, updated: bool) -> bool:
         """Return whether a step's loss or gradient was not finite, unless a scale of the loss explains that."""
-        if (between := self.strategy._between_replicas).sits_out:
+        if (between := self.strategy.between_replicas).sits_out:
             return False
         if math.isnan(self.first_loss) and math.isfinite(loss):
             self.first_loss = loss

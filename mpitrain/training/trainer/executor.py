@@ -70,7 +70,7 @@ class Executor:
         self.passes = passes
         self.batches = batches
         self.strategy = passes.strategy
-        self.between = passes.strategy._between_replicas
+        self.between = passes.strategy.between_replicas
         self.unused = unused
 
     def takes(self, number: int, under_way: int) -> bool:

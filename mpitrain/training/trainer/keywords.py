@@ -228,7 +228,7 @@ def initial_weights(initial: Any, init_weights: Any) -> Any:
 
 def _weighted(task: Task, class_weights: Any) -> Task:
     """Return the task with class weights that are given as numbers. Those of a word are computed later."""
-    if class_weights is not None and task._loss.class_weights is not None:
+    if class_weights is not None and task.objective.class_weights is not None:
         raise UsageError(f"{named('class_weights')}: the task has class weights; give them only once")
     return task if class_weights is None or isinstance(class_weights, str) else task.with_class_weights(class_weights)
 

@@ -140,7 +140,7 @@ class LineSearch(Executor):
         before = buffers.copy()
         passes.forward_and_backward(cast(Batches, held), step, counted)
         self._await_passes()
-        exchanged = passes.summed(self.strategy._sum_gradients())
+        exchanged = passes.summed(self.strategy.exchange_gradients())
         terms = passes.loss_terms(counted.samples)
         after = buffers.copy()
         buffers[...] = before

@@ -98,7 +98,7 @@ class Passes:
         self.is_undisturbed = False
         self.make_call: type[Call] = Call  # a line search watches what the layers read of it
         self.statistics: GossipedStatistics | None = None
-        if (between := strategy._between_replicas).traits.mixes_statistics and between.world.size > 1:
+        if (between := strategy.between_replicas).traits.mixes_statistics and between.world.size > 1:
             from mpitrain.training.trainer import gossiped_statistics
 
             if layers := gossiped_statistics.summing_layers(replica.model):
@@ -111,7 +111,7 @@ class Passes:
     def deal(self, samples: Any, ignored: int | None) -> Batches:
         """Return the batches that these passes take of some samples. `ignored`: the label that does not count."""
         kind: Callable[..., Batches] = StreamBatches if isinstance(samples, Stream) else Batches
-        between = self.strategy._between_replicas
+        between = self.strategy.between_replicas
         if self.options.non_iid is not None:
             from mpitrain.training.batches.non_iid import NonIIDBatches, OwnBatches
 
@@ -122,12 +122,12 @@ class Passes:
                 kind = partial(OwnBatches, checksum=own)
             kind = partial(kind, non_iid=self.options.non_iid, by_samples=by_samples)
         batches = batches_of(kind, samples, self.options, self.mesh, ignored)
-        between._count_by(batches.replica_weights)
+        between.count_by(batches.replica_weights)
         return batches
 
     def weight(self) -> float:
         """Return how much this replica counts in a mean of all, as of running statistics; 1 for an even share."""
-        weights = self.strategy._between_replicas._replica_weights
+        weights = self.strategy.between_replicas.weights_of_replicas
         return 1.0 if weights is None else float(weights[self.mesh.at["data"]])
 
     def continue_at(self, done: int) -> None:
@@ -177,7 +177,7 @@ class Passes:
         self.replica.terms.begin()
         self._note_step(batches, step)
         self.own_sums = 0.0, 0.0
-        self.strategy._between_replicas.scored(*self.own_sums)
+        self.strategy.between_replicas.scored(*self.own_sums)
 
     def note_replay(self, sums: tuple[Any, Any], flops: float) -> None:
         """Count passes that an executor has replayed, with these sums of loss and score."""
@@ -237,7 +237,7 @@ class Passes:
     def _factor(self, counted: Totals) -> float:
         """Return the scale of the loss, times this replica's weight if the strategy wants that on the gradients."""
         strategy = self.strategy
-        if strategy._between_replicas.weighs != "gradients":
+        if strategy.between_replicas.weighs != "gradients":
             return strategy.update.scale
         return strategy.update.scale * (self.weight() if strategy.of_own_samples else counted.weight)
 
@@ -362,7 +362,7 @@ class Passes:
         if self.partition.complete:
             return exchanged
         strategy = self.strategy
-        between = self.strategy._between_replicas
+        between = self.strategy.between_replicas
         summing = self.world if strategy.alike else self.together
         own = self._weighted(*map(float, self.own_sums))
         loss, score, *answered = map(float, summing.allreduce(np.array([*own, *strategy.asked])))

@@ -33,14 +33,14 @@ def state_of(trainer: BaseTrainer) -> dict[str, Any]:
     if trainer.world.rank == 0:
         state = {"done": np.array(trainer.done), "last_loss": np.array(trainer.last_loss)}
         state |= {DEAL: np.array(trainer.batches.deal, np.int64)} if trainer.batches.deal else {}
-        if (shares := (between := trainer.strategy._between_replicas)._replica_weights) is not None:
+        if (shares := (between := trainer.strategy.between_replicas).weights_of_replicas) is not None:
             state |= {STATISTICS_WEIGHTS: shares} | ({MODEL_WEIGHTS: shares} if between.weighs == "exchange" else {})
-    for name, one in trainer._learners.items():
+    for name, one in trainer.bound_learners.items():
         own = one.attributes.state(one.shapes, partial(take_outputs, one))
         own = state_of_learner(one, trainer._statistics_differ_in(one)) | own
         state |= {f"{key}/of {name}" if name and "/" not in key else key: array for key, array in own.items()}
     if type(trainer).consensus is not BaseTrainer.consensus:
-        learning = {name for one in trainer._learners.values() for name in one.partition.whole.parameters}
+        learning = {name for one in trainer.bound_learners.values() for name in one.partition.whole.parameters}
         weights = {f"{EVALUATED}/{name}": one for name, one in trainer.weights() if name in learning - trainer.frozen}
         state |= weights if trainer.world.rank == 0 else {}
     return state
@@ -48,14 +48,14 @@ def state_of(trainer: BaseTrainer) -> dict[str, Any]:
 
 def constant_names(trainer: BaseTrainer) -> frozenset[str]:
     """Return the names of the frozen parameters that a run stores only once; the same on all ranks."""
-    frozen = (one.replica.frozen for one in trainer._learners.values())
+    frozen = (one.replica.frozen for one in trainer.bound_learners.values())
     return frozenset(name for one in frozen if one.is_constant for name in one.types)
 
 
 def constant_state(trainer: BaseTrainer) -> dict[str, Any]:
     """Return those parameters, as this rank has them in `state_of`. Collective."""
     state: dict[str, Any] = {}
-    for one in trainer._learners.values():
+    for one in trainer.bound_learners.values():
         if one.replica.frozen.is_constant:
             state |= first_held(one, FROZEN, one.replica.frozen.first_pieces())
     return state
@@ -64,7 +64,7 @@ def constant_state(trainer: BaseTrainer) -> dict[str, Any]:
 def load_state(trainer: BaseTrainer, *states: State) -> list[str]:
     """Do as `load_saved`, given the states of all ranks, rank 0's first."""
     left = load_saved(trainer, SavedState(states))
-    for one in trainer._learners.values():
+    for one in trainer.bound_learners.values():
         if one.writes.is_open:  # a stored state is no write of the program
             one.writes.begin()
     return left
@@ -91,7 +91,7 @@ def load_saved(
     if DEAL in numbers and trainer.batches.deal and numbers["done"] < trainer.batches.last and with_constants:
         _check_deal(trainer, *numbers[DEAL].tolist())
     weights = {key.partition("/")[2] for key in saved.keys}.union(marks)
-    for name, one in trainer._learners.items():
+    for name, one in trainer.bound_learners.items():
         own = _of_learner(name, saved) if name else saved
         left.update(load_learner(one, own, numbers["done"].item(), with_constants, run or {}))
         one.attributes.load(own, numbers["done"].item())
@@ -127,7 +127,7 @@ def undone(trainer: BaseTrainer) -> Iterator[None]:
     with ExitStack() as undo:
         for name in ("done", "last_loss"):
             undo.callback(setattr, trainer, name, getattr(trainer, name))
-        for one in trainer._learners.values():
+        for one in trainer.bound_learners.values():
             kept = {
                 name: np.array(to_host(array))
                 for name, array in (one.strategy.state() | one.strategy.own_state()).items()

@@ -30,7 +30,7 @@ def _per_number(trainer: BaseTrainer, score: float) -> float:
     """Return today's value of a score of 0.3.0, which did not divide by the numbers in a prediction."""
     samples, batches = trainer.samples, trainer.batches
     numbers = numbers_in_prediction(batches.checked(samples.test_batch(slice(0, 1))), batches.predictions)
-    old = task_for(trainer._main.given.task, samples)
+    old = task_for(trainer.main_learner.given.task, samples)
     new = old.per_number(lambda: numbers)
     return score if new is old else score * new.score.of(0.0, 1.0) / old.score.of(0.0, 1.0)
 

@@ -105,7 +105,7 @@ def _keep_equal_weights(trainer: BaseTrainer, origin: Origin, say: Say) -> None:
     """Let replicas count equally if they did in the run, unless the program says how they count."""
     if origin.replica_weights == "equal" and trainer.options.replica_weights is None:
         say("the run goes on with equal weights of its replicas; in a new run they count by their samples")
-        for learner in trainer._learners.values():
+        for learner in trainer.bound_learners.values():
             learner.count_replicas_equally()
 
 
@@ -117,7 +117,7 @@ def _adapt(trainer: BaseTrainer, saved: Checkpoint, other_data: bool, say: Say) 
     for note in (note for note in notes_of(samples) if note not in notes_of(today)):
         say(note)
     weights, is_resized = agreed(world, stored.stand_ins), False
-    for learner in trainer._learners.values():
+    for learner in trainer.bound_learners.values():
         changed = agreed(world, partial(adapt_network, learner.model, weights))
         frozen = _frozen_in_run(learner, stored.frozen, saved.origin)
         if frozen != learner.frozen and not changed:

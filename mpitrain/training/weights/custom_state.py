@@ -26,7 +26,7 @@ LAYOUT = "layout"
 
 
 def _kept_by(learner: LearnerState) -> list[CustomAttributes]:
-    return [one for one in (learner.update.attributes, learner.strategy._between_replicas.custom_attributes) if one]
+    return [one for one in (learner.update.attributes, learner.strategy.between_replicas.custom_attributes) if one]
 
 
 def sides_within(learner: LearnerState) -> list[str]:

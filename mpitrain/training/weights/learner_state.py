@@ -148,7 +148,7 @@ class LearnerState:
     def hold_copies_together(self, every: bool) -> None:
         """Make parameter copies follow the first copy in each step: all if `every`, else those that could drift."""
         strategy, sharings = self.strategy, self.partition.sharings
-        between = strategy._between_replicas
+        between = strategy.between_replicas
         self._unifies_always = every or not (is_ours(type(between)) and is_ours(type(self.update.plain)))
         sums_norms = self.update._needs.norms and (strategy.part is not None or self.partition.group.size > 2)
         if not (self._unifies_always or strategy.feedback or hasattr(between, "compressor")):
@@ -168,7 +168,7 @@ class LearnerState:
     def unify_copies(self, after_step: bool = False) -> None:
         """Give the copies of each parameter the values of the first, unless equal gradients keep them equal."""
         if self._drifting is not None and (
-            self._unifies_always or self.strategy._between_replicas.has_exchanged or not after_step
+            self._unifies_always or self.strategy.between_replicas.has_exchanged or not after_step
         ):
             self._drifting.unify(self.strategy.masters)
             self.strategy.publish()
@@ -266,15 +266,15 @@ class LearnerState:
 
 
 class HasLearners(Protocol):
-    """A trainer as checks and evaluations see it. `_main` is its first learner with an optimiser."""
+    """A trainer as checks and evaluations see it. `main_learner` is its first learner with an optimiser."""
 
     done: int
     seed: int
     _asked_to_end: Callable[[], bool] | None
 
     @property
-    def _main(self) -> LearnerState: ...
+    def main_learner(self) -> LearnerState: ...
     @property
-    def _learners(self) -> Mapping[str, LearnerState]: ...
-    def _compare_attributes(self) -> None: ...
+    def bound_learners(self) -> Mapping[str, LearnerState]: ...
+    def compare_attributes(self) -> None: ...
     def consensus(self) -> AbstractContextManager[None]: ...

@@ -70,7 +70,7 @@ def load_learner(learner: LearnerState, saved: SavedState, done: int, with_const
     if with_constants:  # else it is a trial, which takes no step
         load_custom_state(learner, saved)
         common, own = custom_vectors(learner)
-    keep_rule_of_run(strategy._between_replicas, {vector_of(key) for key in saved.keys})
+    keep_rule_of_run(strategy.between_replicas, {vector_of(key) for key in saved.keys})
     own |= strategy.own_state()
     kept, private = common | strategy.state() | own, private_names({*strategy.state(), *own})
     changed = _changed_maker(learner, saved, {name: kept[name] for name in private}, run)
@@ -91,7 +91,7 @@ def load_learner(learner: LearnerState, saved: SavedState, done: int, with_const
     replica.buffers[...] = learner.device.xp.asarray(learner.partition.taken_buffers(statistics))
     others_kept = {name: np.array(to_host(array)) for name, array in kept.items() if name not in sources}
     copies = [
-        name for name, array in others_kept.items() if strategy._is_vector(kept[name]) and _is_copy(learner, array)
+        name for name, array in others_kept.items() if strategy.is_vector(kept[name]) and _is_copy(learner, array)
     ]
     found = _read(learner, kept, sources)
     loaded = others_kept | dict.fromkeys(copies, found["values"]) | found
@@ -106,9 +106,9 @@ def _changed_maker(learner: LearnerState, saved: SavedState, private: Mapping[st
     A state without `MADE_BY` is identified by its `run` and its private names. These must all be in `private`, and
     must include every vector in `private`.
     """
-    now = maker_of(learner.strategy._between_replicas)
+    now = maker_of(learner.strategy.between_replicas)
     if not (was := run_notes(saved.broadcast(learner.world, [MADE_BY]).get(MADE_BY))):
-        vectors = {name for name, array in private.items() if learner.strategy._is_vector(array)}
+        vectors = {name for name, array in private.items() if learner.strategy.is_vector(array)}
         if (
             first_rank(learner.world, not vectors <= private_names(map(vector_of, saved.keys)) <= {*private})
             is not None
@@ -136,7 +136,7 @@ def _is_copy(learner: LearnerState, vector: np.ndarray) -> bool:
 
 def _saved_buffers(learner: LearnerState, saved: SavedState) -> list[SavedArray]:
     """Return the saved rows of each buffer of the whole model. Raise `UsageError` if one does not fit."""
-    every, is_robust = [], learner.strategy._between_replicas.traits.is_robust
+    every, is_robust = [], learner.strategy.between_replicas.traits.is_robust
     for name, shape, _ in learner.partition.whole.buffers:
         found = saved.find(f"{STATISTICS}/{name}")
         goes_on_robustly = is_robust and found is not None and found.shape[:1] == (learner.world.size,)
@@ -228,7 +228,7 @@ def _sources(
         is_own = name in own and len(replicas) == mesh.size(sides) == replicas[-1] + 1
         places = [(name, 0)] if any(key.partition("/")[0] == name for key in saved.keys) else []
         places += [(EACH + name, one) for one in ([mesh.place(sides)] if is_own else replicas.tolist())]
-        if learner.strategy._is_vector(like):
+        if learner.strategy.is_vector(like):
             if places:
                 arrays = _saved_parameters(learner, places, like, saved)
                 found[name] = Source(arrays, alike=not is_own and learner.is_replicated)
@@ -319,7 +319,7 @@ def _read(learner: LearnerState, kept: Mapping[str, Array], sources: Mapping[str
 
 def _buffer(learner: LearnerState, name: str, like: Array) -> Array:
     """Return the buffer for reading the strategy's array `like`: `like` itself, if only this rank uses it."""
-    if not learner.strategy._is_vector(like):
+    if not learner.strategy.is_vector(like):
         return np.empty(like.shape, like.dtype)
     in_place = like is learner.strategy.masters or name.startswith(OF_THE_UPDATE)
     return like if in_place else namespace(like).zeros(like.shape, like.dtype)

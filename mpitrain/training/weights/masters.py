@@ -49,7 +49,7 @@ class Masters:
     """
 
     def __init__(self, strategy: Strategy, layout: Layout, frozen: FrozenWeights):
-        between = strategy._between_replicas
+        between = strategy.between_replicas
         self._vector, self._is_sharded = strategy.masters, strategy.part is not None
         self._outer_copy = None if between is strategy else between.copy
         self._mass = between.push_sum_weight if isinstance(between, OwnModels) else None  # layers read masters / mass

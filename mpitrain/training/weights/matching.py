@@ -414,7 +414,7 @@ def _channels_of(schema: Schema) -> list[str]:
 
 def _pixel_factor(before: Schema, now: Schema) -> float:
     """Return the factor from the run's pixel range to the new one: 1/255, 255, or 1 if no conversion applies."""
-    if not (now._may_be_pixels and before._may_be_pixels and now.value_range and before.value_range):
+    if not (now.may_be_pixels and before.may_be_pixels and now.value_range and before.value_range):
         return 1
     (was_low, was_high), (low, high) = before.value_range, now.value_range
     if min(low, was_low) < 0 or max(high, was_high) > 255:
@@ -448,9 +448,9 @@ def _outputs_of(schema: Schema, other: Schema) -> tuple[str, ...]:
         return schema.classes
     if schema.columns and other.columns:
         return schema.targets
-    are_named = all(len(one._target_names) == len(one.target_mean) for one in (schema, other))
-    if are_named and _have_moved(schema._target_names, other._target_names):
-        return schema._target_names
+    are_named = all(len(one.target_names) == len(one.target_mean) for one in (schema, other))
+    if are_named and _have_moved(schema.target_names, other.target_names):
+        return schema.target_names
     return tuple(map(str, range(len(schema.target_mean))))
 
 

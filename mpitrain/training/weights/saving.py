@@ -103,10 +103,10 @@ def state_of_learner(learner: LearnerState, statistics_differ: bool) -> dict[str
     state |= first_held(learner, FROZEN, frozen.first_pieces())
     common |= strategy.state()
     if learner.world.rank == 0 and private_names({*common, *own}):
-        state[MADE_BY] = np.frombuffer(json.dumps(maker_of(strategy._between_replicas)).encode(), np.uint8)
+        state[MADE_BY] = np.frombuffer(json.dumps(maker_of(strategy.between_replicas)).encode(), np.uint8)
     number, count = 0 if replicas.rank == 0 or not learner.is_replicated else None, 1
     if learner.is_replicated and strategy.alike:
-        number, count = portion_of(replicas, sum(one.nbytes for one in common.values() if strategy._is_vector(one)))
+        number, count = portion_of(replicas, sum(one.nbytes for one in common.values() if strategy.is_vector(one)))
         if strategy.part is not None:  # all shards are cut into as many portions
             number, count = json.loads(text_of(strategy.world, json.dumps([number, count])))
     stacked = _take_stacked(learner, common)
@@ -118,7 +118,7 @@ def state_of_learner(learner: LearnerState, statistics_differ: bool) -> dict[str
     keyed = _take_stacked(learner, own, is_own=True)
     keyed |= _named(learner, own, is_first)
     if not is_first:
-        others = {name: array for name, array in own.items() if not strategy._is_vector(array)}
+        others = {name: array for name, array in own.items() if not strategy.is_vector(array)}
         keyed |= {f"{name}/{name_of_place(learner)}": np.array(to_host(array)) for name, array in others.items()}
     return state | {f"{replicas.rank}:{name}": array for name, array in keyed.items()}
 
@@ -159,7 +159,7 @@ def _statistics(learner: LearnerState, may_differ: bool) -> dict[str, Any]:
                 rows[name] = part.reshape(-1, *own[name].shape).copy()
     rows |= {name: mark[np.newaxis] for name, mark in marks_of(learner.model).items()}
     state = {f"{STATISTICS}/{name}": array for name, array in rows.items()}
-    if may_differ and learner.strategy._between_replicas.traits.is_robust:
+    if may_differ and learner.strategy.between_replicas.traits.is_robust:
         state |= {
             f"{ROBUST}/{name}": row[np.newaxis] for name, row in _whole(learner, learner.mean_statistics()).items()
         }
@@ -186,9 +186,9 @@ def is_stacked(learner: LearnerState, array: Array, is_own: bool) -> bool:
     """
     strategy, count = learner.strategy, len(learner.strategy.masters)
     is_divided = (strategy.part is not None and strategy.world.size > 1) or not learner.partition.complete
-    if not (learner.mesh.sides["shard"] > 1 if is_own else is_divided) or strategy._is_vector(array):
+    if not (learner.mesh.sides["shard"] > 1 if is_own else is_divided) or strategy.is_vector(array):
         return False
-    is_custom = not (is_ours(type(strategy._between_replicas)) and is_ours(type(learner.update.plain)))
+    is_custom = not (is_ours(type(strategy.between_replicas)) and is_ours(type(learner.update.plain)))
     return is_custom and 1 < count <= array.size and array.size % count == 0
 
 
@@ -215,7 +215,7 @@ def _named(
     """
     found = dict[str, Any]()
     for name, array in kept.items():
-        if learner.strategy._is_vector(array):
+        if learner.strategy.is_vector(array):
             shares = _shares(learner, array, portion, portions)
             found |= first_held(learner, name, ((key, one._replace(array=to_host(one.array))) for key, one in shares))
         elif numbers:

@@ -26,7 +26,7 @@ class LentWeights:
     """The weights of some `learners` that one step or evaluation has read. With an `obstacle`, none may be written."""
 
     def __init__(self, learners: Mapping[str, LearnerState], obstacle: str = ""):
-        self._learners, self._obstacle = learners, obstacle
+        self.bound_learners, self._obstacle = learners, obstacle
         self._lent: dict[str, Lent] = {}
 
     def lend(self, name: str, array: Array) -> tuple[Array, Callable[[], None] | None]:
@@ -34,7 +34,7 @@ class LentWeights:
 
         The second result is a function that passes writes on to the layers; None if that is not needed.
         """
-        learner = self._learners[name.partition(".")[0]]
+        learner = self.bound_learners[name.partition(".")[0]]
         if name not in self._lent:
             owner, obstacle = owners_of(learner.model).get(name, name), self._obstacle
             if owner in learner.frozen:
@@ -73,7 +73,7 @@ class LentWeights:
     def end_step(self) -> None:
         """Apply all writes to the master weights, and forget the lent arrays."""
         readers = {name.partition(".")[0] for name in self._lent}
-        for name, learner in self._learners.items():
+        for name, learner in self.bound_learners.items():
             if learner.learns or name in readers:
                 learner.adopt_writes()
         self._lent.clear()

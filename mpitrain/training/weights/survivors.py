@@ -50,7 +50,7 @@ def survivors_of(mesh: Mesh, replica: Replica, strategy: Strategy, has_own_step:
     """Return a learner's `Survivors`; None if there are no faults, or if the faults will end the training."""
     if (job := shield(mesh.world)) is None:
         return None
-    if stops := _why_it_stops(job, mesh, strategy._between_replicas, has_own_step):
+    if stops := _why_it_stops(job, mesh, strategy.between_replicas, has_own_step):
         job.shield(stops)
         return None
     return Survivors(mesh.world, strategy, replica.buffers, job)

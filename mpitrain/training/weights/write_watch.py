@@ -52,7 +52,7 @@ def adopt_values(strategy: Strategy) -> None:
         own = namespace(masters).empty(masters.shape, own.dtype)
         strategy.part.take(strategy.values, own)
     take_changes(own, masters)
-    if (copy := strategy._between_replicas.copy) is not None and copy is not strategy.values:
+    if (copy := strategy.between_replicas.copy) is not None and copy is not strategy.values:
         cast(masters, copy)
 
 
@@ -95,7 +95,7 @@ class WriteWatch:
         are_stored = strategy.masters is strategy.values
         if isinstance(strategy, SharedWeights):
             are_stored = strategy.copy is None
-        self._keeps_writes = strategy._between_replicas.traits.keeps_writes
+        self._keeps_writes = strategy.between_replicas.traits.keeps_writes
         self._sees_writes = not (are_stored and self._keeps_writes)
         self._watches_values = self._sees_writes and has_vector and not self.lends
         self._meets = is_shared and self._sees_writes
@@ -111,7 +111,7 @@ class WriteWatch:
     @property
     def is_passive(self) -> bool:
         """Whether a write needs no handling: the layers compute with the masters, and the strategy ignores writes."""
-        is_ignored = type(self._strategy._between_replicas)._expect_writes is Strategy._expect_writes
+        is_ignored = type(self._strategy.between_replicas).expect_writes is Strategy.expect_writes
         return is_ignored and not (self._sees_writes or self._frozen.types)
 
     # The weights that the layers expose
@@ -184,7 +184,7 @@ class WriteWatch:
             if self._types is not self._frozen.types:  # a stored run has brought others
                 self._annotate()
             self._replica.show()
-            self._strategy._between_replicas._expect_writes()
+            self._strategy.between_replicas.expect_writes()
         if (self._sees_writes or self._frozen.types) and (meets or self._before is None):
             self.masters.refresh()
             self._before = self._checksums()
@@ -348,7 +348,7 @@ class WriteWatch:
     def _store(self, weights: Mapping[str, Array], is_loaded: bool) -> None:
         """Store this rank's part of the whole `weights`. If `is_loaded`, restart their moving average."""
         strategy, replica = self._strategy, self._replica
-        xp, between, layout = replica.device.xp, strategy._between_replicas, replica.layout
+        xp, between, layout = replica.device.xp, strategy.between_replicas, replica.layout
         shapes = replica.partition.whole.shapes
         for name, array in weights.items():
             if np.shape(array) != shapes.get(name):
@@ -356,7 +356,7 @@ class WriteWatch:
                     f"the model was given {name} of shape {np.shape(array)}, expected {shapes.get(name, 'none')} as "
                     f"when the trainer was made; make a new trainer"
                 )
-        following = between._followers()
+        following = between.earlier_masters()
         if is_loaded and strategy.update.average is not None:
             following.append(strategy.update.average.average)
         followers = [dict(pieces(vector, layout, strategy.part)) for vector in following]

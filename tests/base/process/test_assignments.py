@@ -124,7 +124,7 @@ def test_the_length_of_a_history_cannot_change():
 
 @pytest.mark.parametrize("task", [models.CLASSES, models.Task.from_function(lambda y, t: y - t)])
 def test_tasks_and_losses_refuse_a_change(task):
-    for thing, name in (task, "loss"), (task._loss, "function"):
+    for thing, name in (task, "loss"), (task.objective, "function"):
         with pytest.raises(AttributeError):
             setattr(thing, name, None)
 

@@ -127,12 +127,12 @@ def test_a_custom_strategy_is_counted_without_its_help_and_only_in_steps(ranks, 
         model, options = models.mlp(3, 2, hidden=(4,)), {"lr": 0.1, "global_batch": 12, "mesh": mesh}
         with mpitrain.Trainer(world, model, models.CLASSES, SIGNS, strategy=Chatty, **options) as trainer:
             trainer.step()
-            trainer._main.traffic.sent.clear()  # the first step also checks the model
-            trainer._main.traffic.steps = 0
+            trainer.main_learner.traffic.sent.clear()  # the first step also checks the model
+            trainer.main_learner.traffic.steps = 0
             span = apart_in_time(world, lambda: [trainer.step() for _ in range(2)])
             trainer.evaluate()
             assert trainer.strategy.nbytes > 1000
-            return span, count_bytes(world, [trainer._main.traffic])
+            return span, count_bytes(world, [trainer.main_learner.traffic])
 
     check(program, ranks, 2, rel=0.02)
 
@@ -158,6 +158,6 @@ def test_bytes_of_a_step(options):
     def program(world):
         trainer = build(world, Config(hidden=(64,), virtual=6, **options).completed(), load("fashion"))
         span = apart_in_time(world, lambda: [trainer.step() for _ in range(20)])
-        return span, count_bytes(world, [trainer._main.traffic])
+        return span, count_bytes(world, [trainer.main_learner.traffic])
 
     check(program, 6, 20, rel=0.02)

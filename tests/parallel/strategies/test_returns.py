@@ -39,7 +39,7 @@ def trained(strategy, size, faults, steps, look, begin=lambda trainer: None, mod
             for step in range(steps):
                 world.sleep(max(0, step + 1 - world.now()))
                 seen.append(look(trainer, trainer.step()))
-            return seen, trainer._main.survivors.summary()
+            return seen, trainer.main_learner.survivors.summary()
 
     network = Network.flat(1e-4, 1e-9, 0, faults=tuple(faults), gossip_wait=0.01)
     seen, summaries = zip(*virtual.run(program, size, network).results, strict=True)

@@ -29,7 +29,7 @@ DIFFERENCES = {
 
 def readings_of(trainer: BaseTrainer, founders: Mapping[str, Any] | None = None) -> dict[str, Any]:
     """Return what a program computes, in plain values; with the forms of the `founders` readings. Collective."""
-    learner, world = trainer._main, trainer.world
+    learner, world = trainer.main_learner, trainer.world
     trial = Trial(learner)
     if founders is None:
         targets = None

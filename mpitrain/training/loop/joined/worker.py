@@ -37,9 +37,9 @@ RESOLVED = 1000
 
 def arrays_of(trainer: BaseTrainer) -> dict[str, np.ndarray]:
     """Return a copy of a trainer's model on rank 0, by the keys of a checkpoint, without frozen weights. Collective."""
-    main, layout = trainer._main, trainer.partition.layout
+    main, layout = trainer.main_learner, trainer.partition.layout
     buffers = main.mean_statistics() if trainer.statistics_differ else main.replica.buffers
-    attributes = trainer._attribute_weights(all_come=True)
+    attributes = trainer.attribute_weights(all_come=True)
     if trainer.world.rank:
         return {}
     values = layout.named(np.array(to_host(trainer.strategy.masters)))
@@ -82,7 +82,7 @@ class TrainerWorker(Run):
         batches.end_at(trainer.options.steps or ENDLESS)
         epochs = math.ceil(ledger.total / ledger.pool)
         self._screen = display(self.world, progress, epochs, ledger.steps, trainer.task.score)
-        runs_program = self._hooks.has_custom_code or trainer._runs_program
+        runs_program = self._hooks.has_custom_code or trainer.runs_program
         try:
             with nullcontext() if runs_program else trainer.passes.undisturbed():
                 yield
@@ -104,11 +104,11 @@ class TrainerWorker(Run):
         if not self._hooks.has(hook):
             return
         trainer, is_step = self.trainer, hook == "after_step"
-        before = None if is_step else checksums_of(trainer._main)
-        trainer._watch_writes()
+        before = None if is_step else checksums_of(trainer.main_learner)
+        trainer.watch_writes()
         self._hooks.call(hook, lambda: (self, *arguments), agreeing=not is_step)
-        trainer._end_watch()
-        if not is_step and first_rank(self.world, before != checksums_of(trainer._main)) is not None:
+        trainer.end_watch()
+        if not is_step and first_rank(self.world, before != checksums_of(trainer.main_learner)) is not None:
             raise UsageError(
                 f"{hook}: a callback has changed the model, expected no change with join=, where all jobs share it; "
                 f"do that in after_step, before you make the trainer, or on what mpitrain.load returns",
@@ -137,15 +137,15 @@ class TrainerWorker(Run):
 
     def arrays(self) -> Arrays:
         """Return a copy of the model on rank 0, with what callbacks have written into it."""
-        self.trainer._settle_writes()
+        self.trainer.settle_writes()
         return arrays_of(self.trainer)
 
     def load(self, arrays: Arrays, exactly: bool) -> None:
         """Give all ranks the model in rank 0's `arrays`; with the attributes of layers, if `exactly`."""
         trainer, world = self.trainer, self.world
         layout, masters, buffers = trainer.partition.layout, trainer.strategy.masters, trainer.replica.buffers
-        trainer._end_watch()
-        trainer._main.restore_statistics()
+        trainer.end_watch()
+        trainer.main_learner.restore_statistics()
         if world.rank == 0:
             for name, view in layout.named(masters).items():
                 assign(view, arrays[VALUES + name])
@@ -156,7 +156,7 @@ class TrainerWorker(Run):
         trainer.strategy.publish()
         own = {key: array for key, array in arrays.items() if key.startswith(f"{LAYERS}/")}
         if exactly and (packed := vector_from(world, pack_arrays(own) if own else np.empty(0, np.uint8))).size:
-            trainer._main.attributes.load(SavedState([unpack_arrays(packed)]), trainer.done)
+            trainer.main_learner.attributes.load(SavedState([unpack_arrays(packed)]), trainer.done)
 
     def evaluate(self, ledger: Ledger) -> Mapping[str, float]:
         """Evaluate on this member's held-out samples, show the results, and give them to the callbacks."""
