@@ -878,7 +878,7 @@ class World(WorldGuesses):
         """
         self._has_no("probe")
 
-    def repeated_sum(self, array: Array) -> Callable[[], Array]:
+    def _repeated_sum(self, array: Array) -> Callable[[], Array]:
         """Return a function that calls `allreduce(array)`. Unlike a plan, it meets plain calls of other ranks."""
         return partial(self.allreduce, array)
 

@@ -126,7 +126,7 @@ def test_a_rank_without_samples_meets_a_large_table():
 def test_float32_gets_a_hint_if_large_products_take_its_time(tmp_path, monkeypatch, tiles, precision, share, hinted):
     def faster_tiles(trainer, seconds, real=summaries._faster_tiles):
         """Give the large products, if there were any, a share of the time that no clock decides."""
-        return real(trainer, trainer._products.large_seconds / share)
+        return real(trainer, trainer.products.large_seconds / share)
 
     rows = list(zip(*np.ones((2, 128, 128), np.float32), strict=True))
     with forced(AMX):

@@ -25,7 +25,7 @@ class Counting(nn.Module):
 
     def __call__(self, x):
         self.calls += self.training
-        return self.linear(x)
+        return self.linear(x + np.float32(self.waves))
 
 
 def trainer_of(world, model, steps=3, optimiser=optim.SGD, **options):

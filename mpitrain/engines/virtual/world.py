@@ -241,7 +241,7 @@ class VirtualWorld(ScheduledWorld):
             return stage.after
         return (partial(self._rank.reduce, stage.combined), *stage.after)
 
-    def repeated_sum(self, array: Array) -> Callable[[], Array]:
+    def _repeated_sum(self, array: Array) -> Callable[[], Array]:
         """Bind the steps only once: that takes longer than to simulate them."""
         plans: list[Any] = []
 

@@ -297,7 +297,7 @@ class GraphedPasses(Passes):
 
     def _sum_between_graphs(self, array: Array) -> Array:
         """Sum an array in place over the ranks with other samples, as a `Call.reduce` does."""
-        self.graphs.between(self.clock.timed(self._of_other_samples.repeated_sum(array)))
+        self.graphs.between(self.clock.timed(self._of_other_samples._repeated_sum(array)))
         return array
 
     def _add_sums(self, sums: tuple[Any, ...], number: int, update: "RecordedUpdate | None") -> None:

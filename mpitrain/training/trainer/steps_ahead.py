@@ -117,7 +117,7 @@ class RecordedUpdate:
         strategy = self._strategy
 
         def allreduce(squares: Array) -> Array:
-            self._graphs.between(strategy.world.repeated_sum(squares))
+            self._graphs.between(strategy.world._repeated_sum(squares))
             return squares
 
         norm, scale = strategy.update._clipped(strategy.gradients, allreduce)

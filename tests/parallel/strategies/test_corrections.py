@@ -20,6 +20,7 @@ from mpitrain.nn.layout import Layout
 from mpitrain.optim import SGD, Adam, AdamW, Lion
 from mpitrain.parallel import Mesh, strategy_named
 from mpitrain.parallel.partition import ModelPartition
+from mpitrain.parallel.strategies.longer_steps import LongerSteps
 from mpitrain.parallel.update import Update
 
 NAMES = ["gossip", "tracking", "d2", "quasi_global", "relaysum"]
@@ -181,17 +182,13 @@ def test_under_gossip_lion_gets_a_higher_rate_and_decays_as_before(size):
 
 @pytest.mark.parametrize(("sign", "k"), [(0, 5), (1, 1), (-1, 1)], ids=["noise", "steady", "swinging"])
 def test_steps_are_longer_only_for_noise(sign, k):
-    def program(world):
-        model = Sequential(fc=Linear(40, 40))
-        partition = ModelPartition(model, Mesh(world), "1f1b", None, np.empty)
-        own = strategy_named("gossip")(world, Layout.of(model), partial(Update, partition=partition, optimiser=Adam))
-        for step in range(30):
-            own.gradients[...] = sign**step if sign else np.random.default_rng(step).normal(size=len(own.gradients))
-            own.measure_signal()
-        own.close()
-        return own.newest_share, own.factor
-
-    assert virtual.run(program, 5).results[0] == pytest.approx((2 / (1 + k), k**0.5), abs=1e-3)
+    longer = LongerSteps(np.zeros(1640, np.float32), 5, is_adam=True)
+    for step in range(30):
+        gradients = np.full(1640, sign**step) if sign else np.random.default_rng(step).normal(size=1640)
+        gradients, norm = gradients.astype(np.float32), float(np.linalg.norm(gradients))
+        longer.compare(gradients, norm)
+        longer.measure_signal(gradients, norm, lambda vector: float(np.linalg.norm(vector)))
+    assert (longer.newest_share, longer.rate(1.0)) == pytest.approx((2 / (1 + k), k**0.5), abs=1e-3)
 
 
 @pytest.mark.thorough
