@@ -42,14 +42,15 @@ from mpitrain.world import World
 LATE = 0.05
 
 
-def trainer_of(world: World, name: str, samples: Features, hidden: list[int]) -> Trainer:
-    """Return the trainer of a perceptron with these `hidden` layers, on 64 samples a rank."""
+def trainer_of(world: World, name: str, samples: Features, given: argparse.Namespace) -> Trainer:
+    """Return the trainer of a perceptron with the `given` hidden layers, optimiser and samples a rank."""
     if name == "alone":
         world, name = SoloWorld(), "sync"
-    model, batch = mlp(784, 10, tuple(hidden)), 64 * world.size
+    model = mlp(784, 10, tuple(given.hidden))
     strategy, _, compress = name.partition("+")
-    exchange = {"strategy": strategy, "compress": compress or None}
-    return Trainer(world, model, CLASSES, samples, lr=0.002, global_batch=batch, epochs=10_000, **exchange)
+    options = {"algorithm": "ring"} if name == "ring" else {"compress": compress or None}
+    options |= {"lr": 0.002 if given.optimiser == "sgd" else 1e-4, "batch": given.batch, "epochs": 10_000}
+    return Trainer(world, model, CLASSES, samples, given.optimiser, "sync" if name == "ring" else strategy, **options)
 
 
 def train(trainer: Trainer, steps: int, delay: float = 0.0) -> int:
@@ -95,6 +96,8 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("strategies", nargs="+")
     parser.add_argument("--hidden", type=int, nargs="+", default=[1024, 1024], help="the default is 7.5 MB")
+    parser.add_argument("--optimiser", default="sgd")
+    parser.add_argument("--batch", type=int, default=64, help="the samples of each rank")
     parser.add_argument("--rounds", type=int, default=9)
     parser.add_argument("--steps", type=int, default=20)
     parser.add_argument("--late", type=int, help="the rank that is late")
@@ -104,7 +107,7 @@ def main() -> None:
     labels = points[:, :10].argmax(axis=1)
     samples = Features("points", 10, points, labels, points[:64], labels[:64])
     with mpitrain.init() as world:
-        trainers = {name: trainer_of(world, name, samples, given.hidden) for name in given.strategies}
+        trainers = {name: trainer_of(world, name, samples, given) for name in given.strategies}
         if given.late is None:
             compare_times(world, trainers, given.rounds, given.steps)
         else:

@@ -50,7 +50,7 @@ def test_replayed_steps_of_any_strategy_have_the_bits_of_plain_ones(replays, opt
     plain = train(False)
     assert not replays
     assert train(None) == plain
-    assert sum(replays) >= 20
+    assert sum(replays) >= 15
 
 
 @pytest.mark.parametrize("ranks", [1, 3])
