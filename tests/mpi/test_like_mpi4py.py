@@ -22,7 +22,6 @@ def comm(request, mpi):
     made.free()
 
 
-@pytest.mark.gate
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_a_program(mpi, comm, program):
     program(mpi, comm)
@@ -66,7 +65,6 @@ def test_a_rank_frees_while_it_is_far_ahead(mpi):
     comm.free()
 
 
-@pytest.mark.gate
 def test_freed_communicators_are_released(mpi, comm):
     def in_use():
         """Return the number of a new communicator, which is the lowest free one, the files, and the shared bytes."""

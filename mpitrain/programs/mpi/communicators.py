@@ -57,7 +57,7 @@ class Intracomm(Messages, Collectives, MPI.Intracomm):
         place = place_of(self)
         made: Any = MPI.Comm.Dup(self, info)
         settle(made, world_of(("dup", place.world_of_collective()), place.members), place.topology, place)
-        return made, self.Ibarrier()
+        return made, Request(self.Ibarrier())
 
     def Idup_with_info(self, info: MPI.Info) -> tuple["Intracomm", Request]:
         return self.Idup(info)
