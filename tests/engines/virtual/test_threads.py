@@ -6,6 +6,7 @@ import sys
 import threading
 import time
 from functools import cached_property
+from itertools import count
 from types import ModuleType
 
 import numpy as np
@@ -86,9 +87,11 @@ def test_a_rank_sets_a_handler_whose_error_interrupts_it(threads):
 
     def program(world):
         signal.signal(signal.SIGUSR2, leave)
-        while True:
-            signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR2)
-            time.sleep(0.2)
+        hub = threading.main_thread().ident
+        for tick in count():
+            time.sleep(0.01)
+            if tick % 500 == 10:  # once the hub waits; a second signal would not wait for the rank
+                signal.pthread_kill(hub, signal.SIGUSR2)
 
     before = signal.getsignal(signal.SIGUSR2)
     try:
