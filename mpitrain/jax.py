@@ -109,7 +109,7 @@ def _exchange_tree(name: str, world: World, tree: Any) -> Any:
     _wait_for_jax_first(world)
     if world.engine != "virtual" or world.size == 1:
         return jax.tree.unflatten(form, _bind(arrays, name=name, world=world))
-    # Virtual ranks take turns in one thread, in which JAX keeps the state of a transformation or a running program.
+    # JAX may run a compiled program on threads of its own, where a virtual rank cannot wait.
     if any(isinstance(array, core.Tracer) for array in arrays):
         raise UsageError(
             f"mpitrain.jax.{name}: found within jit, grad or vmap on virtual ranks: call it on their results, or start "
