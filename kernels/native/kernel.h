@@ -61,13 +61,23 @@ typedef struct {
     int64_t integer;
 } Argument;
 
+/* A call of a step of optimisers.c whose vectors are a range of longer ones, from `start` on. */
+typedef struct {
+    const struct Kernel *kernel;
+    const void *arguments;
+    Size start;
+} Placed;
+
 /* `run` gets a struct with an Argument for each parameter. It returns NULL, or what is wrong.
-   If there is a `caller`, that is called instead, and calls `run`. */
+   If there is a `caller`, that is called instead, and calls `run`.
+   A step of an optimiser has a `formula`, and may run `together` with others over vectors of some length. */
 typedef struct Kernel {
     const char *name;
     const char *(*run)(const void *arguments);
     Parameter parameters[MOST_PARAMETERS + 1];
     const char *(*caller)(const struct Kernel *kernel, const Argument *arguments);
+    const void *formula;
+    const char *(*together)(const Placed *calls, Size count, Size length);
 } Kernel;
 
 extern const char OUT_OF_MEMORY[];

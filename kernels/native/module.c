@@ -92,7 +92,6 @@ typedef struct {
     Argument arguments[MOST_PARAMETERS];
     Py_buffer buffers[MOST_PARAMETERS];
     int count, held;
-    Size start; /* in `run_together`: where its vectors begin in the whole ones */
 } KernelCall;
 
 /* Check the arguments of a call. Return false, with an exception set, if any is wrong. */
@@ -141,72 +140,51 @@ static PyObject *call_kernel(PyObject *capsule, PyObject *const *given, Py_ssize
     return PyErr_Occurred() ? NULL : Py_NewRef(Py_None);
 }
 
-/* Steps of optimisers.c that go through memory together. OnePass in mpitrain/ops/flat.py has the rules. */
-typedef struct {
-    KernelCall *calls;
-    Size count;
-    _Atomic(const char *) fault;
-} Together;
-
-enum { STEP_ARGUMENTS = 8, TOGETHER_PIECE = 2048 }; /* elements: those of ten vectors stay in the cache */
-
-static void together_work(const void *job, Size start, Size stop, void *scratch) {
-    Together *all = (Together *)job;
-    for (Size at = start; at < stop; at += TOGETHER_PIECE)
-        for (const KernelCall *call = all->calls; call < all->calls + all->count; call++) {
-            Size first = larger(at - call->start, 0);
-            Size count = smaller(smaller(at + TOGETHER_PIECE, stop) - call->start, call->arguments[0].size) - first;
-            if (count <= 0) continue;
-            Argument piece[STEP_ARGUMENTS];
-            memcpy(piece, call->arguments, sizeof piece);
-            for (int i = 0; i < STEP_ARGUMENTS; i++)
-                if (piece[i].data && call->kernel->parameters[i].axes[0] == 'n') {
-                    piece[i].data = number_at(&piece[i], first);
-                    piece[i].size = piece[i].shape[0] = count;
-                }
-            const char *fault = call->kernel->run(piece);
-            if (fault) all->fault = fault;
-        }
-}
-
-/* Find where the values or the gradients of a step lie in one of the `vectors`. Return their length, or -1. */
-static Size place_call(KernelCall *call, PyObject *vectors) {
+/* Find where the values or the gradients of a step begin in one of the `vectors`. Return -1 if they are in none. */
+static Size start_of(const KernelCall *call, PyObject *vectors) {
     for (Py_ssize_t number = 0; number < PyList_Size(vectors); number++) {
         Py_buffer whole;
         if (PyObject_GetBuffer(PyList_GetItem(vectors, number), &whole, PyBUF_C_CONTIGUOUS)) return -1;
         uintptr_t begin = (uintptr_t)whole.buf, bytes = whole.len, each = whole.itemsize;
         PyBuffer_Release(&whole);
-        for (int i = 0; i < 2; i++)
-            if ((uintptr_t)call->arguments[i].data - begin < bytes || !call->arguments[i].size) {
-                call->start = ((uintptr_t)call->arguments[i].data - begin) / each * !!call->arguments[i].size;
-                return call->start + call->arguments[i].size;
-            }
+        for (const Argument *one = call->arguments; one < call->arguments + 2; one++)
+            if (!one->size || (uintptr_t)one->data - begin < bytes)
+                return one->size ? ((uintptr_t)one->data - begin) / each : 0;
     }
     PyErr_Format(PyExc_ValueError, "%s: expected a range of the vectors of this pass", call->kernel->name);
     return -1;
 }
 
+/* Run steps of optimisers.c in one pass. OnePass in mpitrain/ops/flat.py has the rules. */
 static PyObject *run_together(PyObject *module, PyObject *arguments) {
+    enum { STEP_ARGUMENTS = 8 };
     PyObject *vectors, *noted;
     if (!PyArg_ParseTuple(arguments, "O!O!", &PyList_Type, &vectors, &PyList_Type, &noted)) return NULL;
-    Together all = {malloc(PyList_Size(noted) * sizeof(KernelCall) + 1), 0};
-    if (!all.calls) return PyErr_NoMemory();
-    Size length = 0;
-    while (all.count < PyList_Size(noted) && !PyErr_Occurred()) {
-        PyObject *given[1 + STEP_ARGUMENTS], *one = PyList_GetItem(noted, all.count);
+    Size count = PyList_Size(noted), begun = 0, length = 0;
+    KernelCall *calls = malloc(count * (sizeof(KernelCall) + sizeof(Placed)) + 1);
+    if (!calls) return PyErr_NoMemory();
+    Placed *placed = (Placed *)(calls + count);
+    while (begun < count && !PyErr_Occurred()) {
+        PyObject *given[1 + STEP_ARGUMENTS], *one = PyList_GetItem(noted, begun);
         for (int i = 0; i <= STEP_ARGUMENTS && !PyErr_Occurred(); i++) given[i] = PyTuple_GetItem(one, i);
         if (PyErr_Occurred()) break;
-        KernelCall *call = &all.calls[all.count++];
-        if (begin_call(call, given[0], given + 1, STEP_ARGUMENTS)) length = larger(length, place_call(call, vectors));
+        KernelCall *call = &calls[begun];
+        Placed *place = &placed[begun++];
+        if (!begin_call(call, given[0], given + 1, STEP_ARGUMENTS)) break;
+        if (!call->kernel->together)
+            PyErr_Format(PyExc_ValueError, "%s: cannot share a pass", call->kernel->name);
+        else
+            *place = (Placed){call->kernel, call->arguments, start_of(call, vectors)};
+        if (!PyErr_Occurred()) length = larger(length, place->start + call->arguments[0].size);
     }
-    if (!PyErr_Occurred()) {
+    if (count && !PyErr_Occurred()) {
         PyThreadState *state = PyEval_SaveThread();
-        run_tasks(together_work, &all, length, 2 * GRAIN, 0);
+        const char *fault = placed->kernel->together(placed, count, length);
         PyEval_RestoreThread(state);
-        if (all.fault) PyErr_SetString(PyExc_ValueError, all.fault);
+        if (fault) PyErr_SetString(PyExc_ValueError, fault);
     }
-    while (all.count) end_call(&all.calls[--all.count]);
-    free(all.calls);
+    while (begun) end_call(&calls[--begun]);
+    free(calls);
     return PyErr_Occurred() ? NULL : Py_NewRef(Py_None);
 }
 

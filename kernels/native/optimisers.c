@@ -30,37 +30,81 @@ typedef struct {
 } Piece;
 
 typedef struct {
-    const Step *step;
-    void (*formula)(Piece);
-} StepJob;
+    void (*run)(const Piece *);
+    Size numbers;
+} Formula;
 
-static void step_work(const void *job, Size start, Size stop, void *scratch) {
-    const Step *p = ((const StepJob *)job)->step;
-    float buffer[PIECE];
-    double squares[2][NORM_COLUMNS];
-    if (p->sums.data) memset(squares, 0, sizeof squares);
-    for (Size at = start; at < stop; at += PIECE) {
-        Piece piece = {.values = p->values.floats + at,
-                       .first = p->first.floats + at,
-                       .numbers = p->numbers.floats,
-                       .scale = p->scale.number,
-                       .count = smaller(PIECE, stop - at),
-                       .squares = squares};
-        piece.second = p->second.floats ? p->second.floats + at : NULL;
-        piece.half = p->gradients.type == BFLOAT16;
-        piece.gradients = piece.half ? number_at(&p->gradients, at) : widen(&p->gradients, at, piece.count, buffer);
-        piece.copy = p->copy.type == BFLOAT16 ? p->copy.halves + at : NULL;
-        ((const StepJob *)job)->formula(piece);
-        if (p->copy.type == FLOAT16) narrow(piece.values, &p->copy, at, piece.count);
-    }
-    for (int i = 0; p->sums.data && i < 2; i++) p->sums.doubles[2 * (start / NORM_TILE) + i] = fold_columns(squares[i]);
+/* Do `count` elements of a step, from the element `at` on. */
+INLINE void step_piece(const Placed *call, Size at, Size count, double (*squares)[NORM_COLUMNS], float *buffer) {
+    const Step *p = call->arguments;
+    Piece piece = {.values = p->values.floats + at,
+                   .first = p->first.floats + at,
+                   .numbers = p->numbers.floats,
+                   .scale = p->scale.number,
+                   .count = count,
+                   .squares = squares};
+    piece.second = p->second.floats ? p->second.floats + at : NULL;
+    piece.half = p->gradients.type == BFLOAT16;
+    piece.gradients = piece.half ? number_at(&p->gradients, at) : widen(&p->gradients, at, count, buffer);
+    piece.copy = p->copy.type == BFLOAT16 ? p->copy.halves + at : NULL;
+    ((const Formula *)call->kernel->formula)->run(&piece);
+    if (p->copy.type == FLOAT16) narrow(piece.values, &p->copy, at, count);
 }
 
-static const char *run_step(const Step *p, void (*formula)(Piece), Size numbers) {
-    if (p->numbers.size != numbers) return "expected another count of numbers";
-    if (p->sums.data && (p->sums.shape[0] != divide_up(p->values.size, NORM_TILE) || p->sums.shape[1] != 2))
-        return "expected two sums for each tile";
-    return run_tasks(step_work, &(StepJob){p, formula}, p->values.size, NORM_TILE, 0);
+typedef struct {
+    const Placed *calls;
+    Size count, length;
+} StepJob;
+
+enum { TURN = 512, CACHED = 1 << 18 }; /* elements: of a step's turn; and of vectors that stay in the caches */
+
+/* Prefetch the next turn of a step's vectors. The processor does not foresee what several steps read in turns. */
+INLINE void prefetch_turn(const Step *p, Size at, Size count) {
+    for (Size i = at; i < at + count; i += CACHE_LINE / sizeof(float)) {
+        prefetch_beyond(p->values.floats + i, TURN);
+        prefetch_beyond(number_at(&p->gradients, i), TURN * bytes_of_number(&p->gradients) / sizeof(float));
+        if (p->first.floats != p->values.floats) prefetch_beyond(p->first.floats + i, TURN);
+        if (p->second.floats) prefetch_beyond(p->second.floats + i, TURN);
+    }
+}
+
+static void step_work(const void *given, Size start, Size stop, void *scratch) {
+    const StepJob *job = given;
+    float buffer[PIECE];
+    double squares[2][NORM_COLUMNS], *sums = ((const Step *)job->calls->arguments)->sums.doubles;
+    if (sums) memset(squares, 0, sizeof squares);
+    const Placed *calls[job->count];
+    Size count = 0;
+    for (const Placed *call = job->calls; call < job->calls + job->count; call++)
+        if (call->start < stop && call->start + ((const Step *)call->arguments)->values.size > start)
+            calls[count++] = call;
+    bool prefetches = job->count > 1 && job->length > CACHED;
+    for (Size at = start, length = prefetches ? TURN : PIECE; at < stop; at += length)
+        for (Size i = 0; i < count; i++) {
+            const Step *p = calls[i]->arguments;
+            Size first = larger(at - calls[i]->start, 0);
+            Size last = smaller(smaller(at + length, stop) - calls[i]->start, p->values.size);
+            if (first >= last) continue;
+            if (prefetches) prefetch_turn(p, first, last - first);
+            step_piece(calls[i], first, last - first, squares, buffer);
+        }
+    for (int i = 0; sums && i < 2; i++) sums[2 * (start / NORM_TILE) + i] = fold_columns(squares[i]);
+}
+
+static const char *run_steps(const Placed *calls, Size count, Size length) {
+    for (const Placed *call = calls; call < calls + count; call++) {
+        const Step *p = call->arguments;
+        if (p->numbers.size != ((const Formula *)call->kernel->formula)->numbers)
+            return "expected another count of numbers";
+        if (p->sums.data && (count > 1 || call->start)) return "expected no sums in a shared pass";
+        if (p->sums.data && (p->sums.shape[0] != divide_up(length, NORM_TILE) || p->sums.shape[1] != 2))
+            return "expected two sums for each tile";
+    }
+    return run_tasks(step_work, &(StepJob){calls, count, length}, length, NORM_TILE, 0);
+}
+
+static const char *run_step(const Kernel *kernel, const Argument *arguments) {
+    return run_steps(&(Placed){kernel, arguments, 0}, 1, arguments->size);
 }
 
 /* What keeps states that decay from becoming subnormal. See the same names in mpitrain/ops/flat.py. */
@@ -82,7 +126,8 @@ INLINE Vector slope_of(Piece p, Size i, Size n, float decay) {
     return decay ? slope + load(p.values + i, n) * decay : slope;
 }
 
-static void sgd_formula(Piece p) {
+static void sgd_formula(const Piece *piece) {
+    Piece p = *piece;
     float decay = p.numbers[0], rate = p.numbers[1], momentum = p.numbers[2], nesterov = p.numbers[3];
     FOR_VECTORS(i, n, p.count, {
         Vector slope = slope_of(p, i, n, decay), velocity = drop_tiny(load(p.first + i, n) * momentum + slope);
@@ -91,7 +136,8 @@ static void sgd_formula(Piece p) {
     });
 }
 
-static void lars_formula(Piece p) {
+static void lars_formula(const Piece *piece) {
+    Piece p = *piece;
     float decay = p.numbers[0], rate = p.numbers[1], momentum = p.numbers[2];
     FOR_VECTORS(i, n, p.count, {
         Vector velocity = drop_tiny(load(p.first + i, n) * momentum + slope_of(p, i, n, decay) * rate);
@@ -100,7 +146,8 @@ static void lars_formula(Piece p) {
     });
 }
 
-static void adagrad_formula(Piece p) {
+static void adagrad_formula(const Piece *piece) {
+    Piece p = *piece;
     float decay = p.numbers[0], rate = p.numbers[1], floor = p.numbers[2];
     FOR_VECTORS(i, n, p.count, {
         Vector slope = slope_of(p, i, n, decay), total = load(p.first + i, n) + slope * slope;
@@ -117,7 +164,8 @@ typedef struct {
 
 INLINE Shares shares_at(const float *numbers) { return (Shares){numbers[0], numbers[1], numbers[2], numbers[3]}; }
 
-static void lion_formula(Piece p) {
+static void lion_formula(const Piece *piece) {
+    Piece p = *piece;
     float shrink = p.numbers[0], rate = p.numbers[1];
     Shares shares = shares_at(p.numbers + 2);
     FOR_VECTORS(i, n, p.count, {
@@ -138,7 +186,8 @@ INLINE Vector move_moments(Piece p, Size i, Size n, Vector slope, Shares shares,
     return mean / (square_root(square) + floor);
 }
 
-static void adam_formula(Piece p) {
+static void adam_formula(const Piece *piece) {
+    Piece p = *piece;
     float decay = p.numbers[0], shrink = p.numbers[1], rate = p.numbers[2], floor = p.numbers[3];
     Shares shares = shares_at(p.numbers + 4);
     FOR_VECTORS(i, n, p.count, {
@@ -147,7 +196,8 @@ static void adam_formula(Piece p) {
     });
 }
 
-static void lamb_moments_formula(Piece p) {
+static void lamb_moments_formula(const Piece *piece) {
+    Piece p = *piece;
     float decay = p.numbers[0], correction = p.numbers[1], floor = p.numbers[2], moves[PIECE];
     Shares shares = shares_at(p.numbers + 3);
     FOR_VECTORS(i, n, p.count, {
@@ -158,7 +208,8 @@ static void lamb_moments_formula(Piece p) {
     add_squares(moves, p.count, p.squares[1]);
 }
 
-static void lamb_formula(Piece p) {
+static void lamb_formula(const Piece *piece) {
+    Piece p = *piece;
     float decay = p.numbers[0], correction = p.numbers[1], floor = p.numbers[2], rate = p.numbers[3];
     FOR_VECTORS(i, n, p.count, {
         Vector value = load(p.values + i, n);
@@ -168,7 +219,8 @@ static void lamb_formula(Piece p) {
 }
 
 /* Here the "values" are the average, and the "gradients" the values that it follows. */
-static void average_formula(Piece p) {
+static void average_formula(const Piece *piece) {
+    Piece p = *piece;
     float take = p.numbers[0];
     FOR_VECTORS(i, n, p.count, {
         Vector average = load(p.values + i, n);
@@ -177,27 +229,21 @@ static void average_formula(Piece p) {
 }
 
 /* values = keep * values + scale * gradients, for any two vectors. */
-static void add_scaled_formula(Piece p) {
+static void add_scaled_formula(const Piece *piece) {
+    Piece p = *piece;
     float keep = p.numbers[0];
     FOR_VECTORS(i, n, p.count, { put_values(p, i, n, load(p.values + i, n) * keep + slope_of(p, i, n, 0)); });
 }
 
-static const char *sgd(const void *step) { return run_step(step, sgd_formula, 4); }
-static const char *lars(const void *step) { return run_step(step, lars_formula, 3); }
-static const char *adagrad(const void *step) { return run_step(step, adagrad_formula, 3); }
-static const char *lion(const void *step) { return run_step(step, lion_formula, 6); }
-static const char *adam(const void *step) { return run_step(step, adam_formula, 8); }
-static const char *lamb_moments(const void *step) { return run_step(step, lamb_moments_formula, 7); }
-static const char *lamb(const void *step) { return run_step(step, lamb_formula, 4); }
-static const char *average(const void *step) { return run_step(step, average_formula, 1); }
-static const char *add_scaled(const void *step) { return run_step(step, add_scaled_formula, 1); }
+#define STEP_KERNEL(name, numbers, second, sums)                                                                       \
+    { #name, NULL, STEP_PARAMETERS(second, sums), run_step, &(const Formula){name##_formula, numbers }, run_steps }
 
-static const Kernel SGD = {"sgd", sgd, STEP_PARAMETERS(OPTIONAL, OPTIONAL)};
-static const Kernel LARS = {"lars", lars, STEP_PARAMETERS(OPTIONAL, OPTIONAL)};
-static const Kernel ADAGRAD = {"adagrad", adagrad, STEP_PARAMETERS(OPTIONAL, OPTIONAL)};
-static const Kernel LION = {"lion", lion, STEP_PARAMETERS(OPTIONAL, OPTIONAL)};
-static const Kernel ADAM = {"adam", adam, STEP_PARAMETERS(0, OPTIONAL)};
-static const Kernel LAMB_MOMENTS = {"lamb_moments", lamb_moments, STEP_PARAMETERS(0, 0)};
-static const Kernel LAMB = {"lamb", lamb, STEP_PARAMETERS(0, OPTIONAL)};
-static const Kernel AVERAGE = {"average", average, STEP_PARAMETERS(OPTIONAL, OPTIONAL)};
-static const Kernel ADD_SCALED = {"add_scaled", add_scaled, STEP_PARAMETERS(OPTIONAL, OPTIONAL)};
+static const Kernel SGD = STEP_KERNEL(sgd, 4, OPTIONAL, OPTIONAL);
+static const Kernel LARS = STEP_KERNEL(lars, 3, OPTIONAL, OPTIONAL);
+static const Kernel ADAGRAD = STEP_KERNEL(adagrad, 3, OPTIONAL, OPTIONAL);
+static const Kernel LION = STEP_KERNEL(lion, 6, OPTIONAL, OPTIONAL);
+static const Kernel ADAM = STEP_KERNEL(adam, 8, 0, OPTIONAL);
+static const Kernel LAMB_MOMENTS = STEP_KERNEL(lamb_moments, 7, 0, 0);
+static const Kernel LAMB = STEP_KERNEL(lamb, 4, 0, OPTIONAL);
+static const Kernel AVERAGE = STEP_KERNEL(average, 1, OPTIONAL, OPTIONAL);
+static const Kernel ADD_SCALED = STEP_KERNEL(add_scaled, 1, OPTIONAL, OPTIONAL);

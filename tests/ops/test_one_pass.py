@@ -9,7 +9,7 @@ from mpitrain.ops.flat import OnePass, add_scaled
 from mpitrain.optim import SGD, AdamW, Lion
 
 
-@pytest.mark.parametrize("count", [0, 1, 2049, 140_003])
+@pytest.mark.parametrize("count", [0, 1, 2049, 300_003])
 @pytest.mark.parametrize("half", [None, ml_dtypes.bfloat16, np.float16])
 @pytest.mark.parametrize("kind", [SGD, AdamW, Lion])
 def test_one_pass_has_the_bits_of_several(kind, half, count):
