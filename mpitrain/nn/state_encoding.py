@@ -546,10 +546,13 @@ class Decoder:
         package: As for `Encoder`.
         xp: The array module for arrays that were on a device when they were encoded.
         in_place: Whether to refill existing containers, objects and lasting arrays, which other code may refer to.
+            Or the ids of the only ones to refill.
     """
 
-    def __init__(self, package: str = "", xp: ModuleType = np, in_place: bool = True):
-        self.package, self.xp, self.in_place = package, xp, in_place
+    def __init__(self, package: str = "", xp: ModuleType = np, in_place: bool | Collection[int] = True):
+        self.package = package
+        self.xp = xp
+        self._refills = lambda own: in_place if isinstance(in_place, bool) else id(own) in in_place
         self._classes: dict[tuple[str, str], Any] = {("builtins", kind.__name__): kind for kind in CONTAINERS}
 
     def restored(self, encoded: Encoded, own: Any = MISSING) -> Any:
@@ -605,7 +608,7 @@ class Decoder:
         if "as" in tree:
             number = array.item() if tree["as"] == "number" else array[()]
             return constant(number) if "traced" in tree else number
-        if self.in_place and is_numbers(own) and (own.shape, own.dtype) == (shape, dtype) and "traced" not in tree:
+        if self._refills(own) and is_numbers(own) and (own.shape, own.dtype) == (shape, dtype) and "traced" not in tree:
             if to_host(own).tobytes() == array.tobytes():  # it may be a view of the weights
                 return own
             if tree["in_place"] and not isinstance(own, np.generic) and getattr(own.flags, "writeable", True):
@@ -636,7 +639,7 @@ class Decoder:
                 return MISSING
             found = (tuple if tree["kind"] == "tuple" else frozenset).__new__(kind, items)
         else:
-            found = own if self.in_place and own is not MISSING else self._empty(tree, kind, own)
+            found = own if self._refills(own) and own is not MISSING else self._empty(tree, kind, own)
         if found is MISSING:
             return MISSING
         if isinstance(found, dict):

@@ -30,6 +30,7 @@ PRECISIONS = [("generic", "all")] + [(one, op) for one in ("mkldnn", "cuda") for
 
 GLOBALS = {
     "torch.nn.modules.module": "_global_",
+    "torch.nn.utils.parametrize": "_cache",
     "torch.optim.optimizer": "_global_",
     "torch.utils._device": "CURRENT_DEVICE",
     "torch.backends.mha": "_is_fastpath_enabled",

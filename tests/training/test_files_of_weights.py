@@ -209,7 +209,39 @@ def add_mean(self, x):
     self.mean += x.mean(axis=0) / 10
 
 
+def with_closure_over_dict():
+    return {"stats": (stats := {"mean": zeros(5)}), "centre": lambda x: x - stats["mean"]}
+
+
+def solve(self, x):
+    time = 0.0
+    while time < 1:
+        time += self.solver["step"]
+        x = x * self.solver["decay"]
+    return x
+
+
 KINDS = {
+    "loops that spoilt numbers would never end": (
+        lambda: {"solver": {"decay": zeros(5) + 0.9, "step": 0.25}},
+        None,
+        solve,
+    ),
+    "a dict in a closure": (
+        with_closure_over_dict,
+        lambda self, x: self.stats.update(mean=self.stats["mean"] * 0 + 0.5),
+        lambda self, x: self.centre(x),
+    ),
+    "a row beside two limits": (
+        lambda: {"ends": {"low": zeros(5), "high": zeros(5), "last": zeros(5)}},
+        lambda self, x: self.ends.update(low=zeros(5) - 1, high=zeros(5) + 1, last=x[0]),
+        lambda self, x: np.clip(x, self.ends["low"], self.ends["high"]),
+    ),
+    "rows behind many needed arrays": (
+        lambda: {"rows": [*np.eye(20, 5, dtype=np.float32), *POINTS]},
+        None,
+        lambda self, x: x + sum(self.rows[:20]),
+    ),
     "an unread array": (lambda: {"recent": zeros(8, 5)}, lambda self, x: write(self.recent, x)),
     "a constant table": (lambda: {"rows": POINTS, "list": list(POINTS), "by id": dict(enumerate(POINTS))},),
     "a table that training reads": (lambda: {"rows": POINTS}, lambda self, x: setattr(self, "near", self.rows @ x[0])),
@@ -267,18 +299,24 @@ def test_a_file_has_each_single_array_only_if_the_outputs_need_it(tmp_path, kind
     np.testing.assert_allclose(model.predict(inputs), predicted, atol=1e-5)
 
 
-@pytest.mark.thorough
-def test_a_few_sites_are_a_table_although_the_trial_does_not_see_all():
-    def use(self, x):
-        return x - np.float32([self.means[2 if row[1] == 77 else int(row[0] > 0)] for row in x]).reshape(x.shape)
-
+@pytest.mark.parametrize("ranks", [1, pytest.param(3, marks=thorough)])
+def test_the_mean_of_a_site_with_one_sample_is_kept(ranks):
     def learn(self, x):
-        self.means = [mean + 1 for mean in self.means]
+        self.means = {site: mean + 1 for site, mean in self.means.items()}
 
-    model = Stateful(lambda: {"means": [zeros(5)] * 3}, learn, use)
-    trainer = Trainer(SoloWorld(), model, NUMBERS, SAMPLES, lr=0.05, global_batch=8)
-    trainer.step()
-    assert dict(trainer.weights())["means.2"].tolist() == [1] * 5
+    def use(self, x):
+        return x - np.float32([self.means[17 if row[1] == 77 else 11] for row in x]).reshape(x.shape)
+
+    def main(world):
+        inputs = np.random.default_rng(0).standard_normal((400, 5)).astype(np.float32)
+        inputs[333, 1] = 77
+        samples = from_dataset(list(zip(inputs, inputs[:, :2], strict=True)), ITEMS[:8])
+        model = Stateful(lambda: {"means": {11: zeros(5), 17: zeros(5), 23: zeros(5)}}, learn, use)
+        trainer = Trainer(world, model, NUMBERS, samples, lr=0, global_batch=8)
+        trainer.step()
+        return sorted(name for name in dict(trainer.weights()) if name.startswith("means"))
+
+    assert virtual.run(main, ranks=ranks).results[0] == ["means.11", "means.17"]
 
 
 def test_the_class_may_name_an_unread_array_and_a_checkpoint_has_it_anyway(tmp_path):

@@ -238,18 +238,34 @@ class Trial:
             return True
         return self._world is self._learner.world and self.outputs() is not None and not self.communicates
 
-    def sample_batches(self) -> list[Batch]:
-        """Return copies of the first and last held-out samples, and of training samples from all over the data set."""
-        learner, samples = self._learner, self._learner.samples
-        count = HELD_OUT if self.form["rows"] > 1 else 1
-        found = []
-        if samples.test_count:
-            found += [self._first_held_out, self._held_out_from(max(0, samples.test_count - count))]
-        if learner.batches.slab is None and not isinstance(samples, Stream):
-            spread = np.linspace(0, samples.count - 1, 2 * count, dtype=int)
-            with apart_from_programs(self._world):
-                found += [learner.batches.checked(first_samples(samples, spread[at::2]).batch) for at in range(2)]
-        return found
+    def read_samples(self, number: int, count: int) -> Batch:
+        """Read batch `number` of `count`, which take turns in the held-out and the training samples, and cover both.
+
+        Call it within `evaluating`, with an even `count`, and only if there is a `sample_count`.
+        """
+        learner = self._learner
+        samples = learner.samples
+        if samples.test_count and (number % 2 or not self._reads_training):
+            return self._read_held_out(
+                number // 2 * max(0, samples.test_count - self.batch_size) // max(1, count // 2 - 1)
+            )
+        places = np.arange(number // 2, self.batch_size * (count // 2), count // 2) / (self.batch_size * (count // 2))
+        return learner.batches.checked(first_samples(samples, (places * samples.count).astype(int)).batch)
+
+    @property
+    def batch_size(self) -> int:
+        """The number of samples in a batch of the data; only one if they are large."""
+        return HELD_OUT if self.form["rows"] > 1 else 1
+
+    @property
+    def _reads_training(self) -> bool:
+        return self._learner.batches.slab is None and not isinstance(self._learner.samples, Stream)
+
+    @property
+    def sample_count(self) -> int:
+        """The number of held-out samples, or that of the training samples if there are more that a trial can read."""
+        samples = self._learner.samples
+        return int(max(samples.test_count, samples.count if self._reads_training else 0))
 
     @contextmanager
     def evaluating(self) -> Iterator[tuple[Callable[[Batch], list[Any] | None], ProgramState]]:
@@ -298,15 +314,14 @@ class Trial:
 
     @cached_property
     def _first_held_out(self) -> Batch:
-        return self._held_out_from(0)
-
-    def _held_out_from(self, start: int) -> Batch:
-        learner = self._learner
-        count = min(HELD_OUT if self.form["rows"] > 1 else 1, learner.samples.test_count)
         with apart_from_programs(self._world):
-            generators = Generators(reachable(learner.samples, through_all=True))
-            batch = learner.batches.held_out(slice(start, start + count))
-            generators.put_back()
+            return self._read_held_out(0)
+
+    def _read_held_out(self, start: int) -> Batch:
+        learner = self._learner
+        generators = Generators(reachable(learner.samples, through_all=True))
+        batch = learner.batches.held_out(slice(start, min(start + self.batch_size, learner.samples.test_count)))
+        generators.put_back()
         return batch._replace(inputs=rows_of(batch.inputs, slice(None)))  # the next read may fill the same buffer
 
     def _seeded_batch(self, targets: InputForm) -> Batch:

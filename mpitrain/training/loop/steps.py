@@ -467,7 +467,7 @@ class TrainingLoop(Run):
             elif self._profile is not None:
                 done = self._next_step(self._ask())
             else:
-                done = trainer.step_ahead(self._ask, until)
+                done = trainer.step(trainer.asking(self._ask, until))
         except Diverged as error:
             raise self._life.with_last_checkpoint(error) from None
         self._carried.after_step()

@@ -248,9 +248,9 @@ class BaseTrainer(FixedArguments, ABC):
     def step(self, asked: tuple[float, ...] = NOTHING) -> StepDone:
         """Train on one global batch. The sums of the numbers that the ranks have `asked` come with the result."""
 
-    def step_ahead(self, ask: Callable[[], tuple[float, ...]], until: int) -> StepDone:
-        """Do as `step`, and let a device begin the steps before `until`, from 0. `ask` is called for each."""
-        return self.step(ask())
+    def asking(self, ask: Callable[[], tuple[float, ...]], until: int) -> Any:
+        """Return what `fit` gives to `step`: the numbers of `ask`, or leave to begin the steps before `until` early."""
+        return ask()
 
     def _catch_up(self) -> None:
         """Count the steps that a device has taken, after an error or an interrupt has ended the loop of one rank."""
@@ -395,7 +395,9 @@ class BaseTrainer(FixedArguments, ABC):
     def attribute_weights(self, all_come: bool = False) -> dict[str, np.ndarray]:
         """Return those of the `weights` that hold the attributes of custom layers, in new memory. Collective."""
         learners = self.bound_learners.values()
-        found = (one.attributes.weights(one.shapes, partial(take_outputs, one), all_come) for one in learners)
+        found = (
+            one.attributes.weights(one.shapes, partial(take_outputs, one, self.done), all_come) for one in learners
+        )
         return {name: array.copy() for arrays in found for name, array in arrays.items()}
 
     def _weight_blocks(self, but: Collection[str] = (), to_all: bool = True) -> Blocks:

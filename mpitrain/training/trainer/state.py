@@ -36,7 +36,7 @@ def state_of(trainer: BaseTrainer) -> dict[str, Any]:
         if (shares := (between := trainer.strategy.between_replicas).weights_of_replicas) is not None:
             state |= {STATISTICS_WEIGHTS: shares} | ({MODEL_WEIGHTS: shares} if between.weighs == "exchange" else {})
     for name, one in trainer.bound_learners.items():
-        own = one.attributes.state(one.shapes, partial(take_outputs, one))
+        own = one.attributes.state(one.shapes, partial(take_outputs, one, trainer.done))
         own = state_of_learner(one, trainer._statistics_differ_in(one)) | own
         state |= {f"{key}/of {name}" if name and "/" not in key else key: array for key, array in own.items()}
     if type(trainer).consensus is not BaseTrainer.consensus:

@@ -2,15 +2,15 @@
 
 There is one rule for each *leaf* of an attribute: an array, a flat list, or another value inside a container. The file
 gets a leaf only if other numbers in it change the model's outputs. If only its absence changes them, the file gets
-zeros of its shape. Leaves among which the inputs choose, such as a mean for each site, are a *table*, and count as one.
+zeros of its shape. A few samples find most needed leaves. Many more then confirm that no input reads the others.
 
 Two kinds of attribute are not judged: one that `as_stored` names, and a *setting* of the program, which is a single
 number or word. If no trial can run, the file notes that it lacks the attribute; see nn/state_in_weights.py.
 """
 
 import json
-from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Mapping
+from copy import deepcopy
 from functools import partial
 from types import ModuleType
 from typing import Any, NamedTuple, Protocol
@@ -18,7 +18,7 @@ from typing import Any, NamedTuple, Protocol
 import numpy as np
 
 from mpitrain.base.files.tensor_files import dtype_named
-from mpitrain.nn.state_encoding import MISSING, OWN, Attributes, Decoder, Encoded
+from mpitrain.nn.state_encoding import LARGE, MISSING, OWN, Attributes, Decoder, Encoded
 from mpitrain.nn.state_in_weights import Stored
 
 SPOILT = (-10_000, 0, 10_000)
@@ -27,8 +27,8 @@ SPOILT = (-10_000, 0, 10_000)
 LONGEST_WORD = 32
 """The maximum length of a string that counts as a setting, such as the name of a phase."""
 
-TABLE = 16
-"""So many needed leaves side by side are a table. This bounds the number of trials."""
+MOST_TRIED = 16
+"""If so many leaves of a `LARGE` container are needed, such as a count for each token, the rest is kept untried."""
 
 Leaf = tuple[Any, ...]
 """The address of a leaf: the key of its attribute, such as `block/mean`, then its positions in the containers."""
@@ -38,19 +38,25 @@ Change = Callable[[Collection[int]], None]
 
 
 class Outputs(Protocol):
-    """A model's outputs for some test samples; see checks/trial.py. The methods are collective."""
+    """A model's outputs for some samples; see `UsualOutputs` in checks/same_outputs.py."""
+
+    scan_length: int
 
     def differ(self, change: Change) -> bool: ...
 
-    def count_changed(self, change: Change) -> int: ...
+    def scan(self, change: Change) -> bool: ...
 
 
 class Verdict(NamedTuple):
-    """An attribute's `leaves`; those whose numbers the outputs need; and those that must at least be `present`."""
+    """An attribute's `leaves`; those whose numbers the outputs need; and those that must at least be `present`.
+
+    So many batches have been `scanned` to confirm it.
+    """
 
     leaves: set[Leaf]
     needed: set[Leaf]
     present: set[Leaf]
+    scanned: int
 
 
 def is_single(tree: Any) -> bool:
@@ -91,12 +97,10 @@ class Judge:
         self._working = working
         self._made = made
         self._xp = xp
-        self._trees = {key: _leaves(stored[key].value.tree, (key,)) for key in sorted(stored)}  # as on all ranks
-        self._neighbours = defaultdict[Any, set[Leaf]](set)
-        self._patterns = {leaf: _patterns(leaf, tree) for one in self._trees.values() for leaf, tree in one.items()}
-        for leaf, patterns in self._patterns.items():
-            for pattern in patterns:
-                self._neighbours[pattern].add(leaf)
+        # Sorted, since all ranks must try the same leaves together.
+        self._trees = {key: _leaves(stored[key].value.tree, (key,)) for key in sorted(stored)}
+        self._leaves = [leaf for own in self._trees.values() for leaf in own]
+        self._copies: dict[str, Encoded] = {}  # a trial writes into the arrays whose memory `stored` shares
 
     def verdicts(self, earlier: Mapping[str, Verdict], start: Callable[[Change], Outputs | None]) -> dict[str, Verdict]:
         """Judge the attributes. What was needed `earlier` stays so, if its attribute has the same leaves. Collective.
@@ -105,22 +109,34 @@ class Judge:
         """
         known = {key: one for key, one in earlier.items() if key in self._trees and one.leaves == set(self._trees[key])}
         needed = {leaf for one in known.values() for leaf in one.needed}
-        if len(needed) == len(self._patterns) or (outputs := start(partial(self._load, (), 0, ()))) is None:
+        if len(needed) == len(self._leaves):
             return known
-        for number in SPOILT:
-            self._search(outputs, needed, partial(self._spoiling, number))
-        unneeded = self._patterns.keys() - needed
+        self._copies = {key: one.value if one.is_constant else deepcopy(one.value) for key, one in self._stored.items()}
+        if (outputs := start(self._spoiling(0, set()))) is None:
+            return known
+        # A scan is repeated only if it can be twice as long, or if the inputs may choose among new leaves.
+        scanned = {key: one.scanned for key, one in earlier.items() if key in known or not one.needed}
+        due = {key for key in self._trees if 2 * scanned.get(key, 0) <= outputs.scan_length}
+        while True:
+            for number in SPOILT:
+                self._search(outputs, needed, partial(self._spoiling, number))
+            unneeded = set(self._leaves) - needed
+            doubtful = {leaf for leaf in unneeded if leaf[0] in due and not self._stored[leaf[0]].is_constant}
+            if not (doubtful and outputs.scan(self._spoiling(SPOILT[0], doubtful))):
+                break
+        scanned |= dict.fromkeys(due, outputs.scan_length)
         present = set(needed)
         self._search(outputs, present, lambda some: partial(self._load, unneeded, 0, some))
-        return {key: Verdict(set(own), own.keys() & needed, own.keys() & present) for key, own in self._trees.items()}
+        trees = self._trees.items()
+        return {key: Verdict(set(own), own.keys() & needed, own.keys() & present, scanned[key]) for key, own in trees}
 
     def _spoiling(self, number: int, leaves: set[Leaf]) -> Change:
         return partial(self._load, leaves, number, ())
 
     def _search(self, outputs: Outputs, kept: set[Leaf], without: Callable[[set[Leaf]], Change]) -> None:
-        """Add to `kept` the leaves `without` which the outputs differ, by halving, and the rest of their tables."""
+        """Add to `kept` the leaves `without` which the outputs differ. Find them by halving."""
         omitted = set[Leaf]()
-        waiting = [list(self._patterns)]
+        waiting = [self._leaves]
         while waiting:
             some = [leaf for leaf in waiting.pop() if leaf not in kept]
             if not some or not outputs.differ(without(omitted.union(some) - kept)):
@@ -128,43 +144,31 @@ class Judge:
             elif len(some) > 1:
                 waiting += [some[len(some) // 2 :], some[: len(some) // 2]]
             else:
-                kept.update(some)
-                groups = [self._neighbours[pattern] for pattern in self._patterns[some[0]]]
-                kept.update(*(group for group in groups if len(group & kept) >= TABLE))
-        for group in self._neighbours.values():
-            if 1 < len(chosen := group & kept) < len(group):
-                total = outputs.count_changed(without(chosen))
-                if all(outputs.count_changed(without({leaf})) < total for leaf in sorted(chosen, key=repr)):
-                    kept |= group
+                kept.add(found := some[0])
+                for at in range(1, len(found)):
+                    own = self._trees[found[0]]
+                    alike = {leaf for leaf in own if leaf[:at] == found[:at] and leaf[at + 1 :] == found[at + 1 :]}
+                    if len(alike) >= LARGE and len(alike & kept) >= MOST_TRIED:
+                        kept |= alike
 
     def _load(self, spoilt: Collection[Leaf], number: int, absent: Collection[Leaf], writable: Collection[int]) -> None:
         """Set the attributes as a new model loads them if some leaves hold `number`, and some are `absent`."""
-        writes = list[np.ndarray]()
-        for key, one in self._stored.items():
-            path, _, name = key.rpartition("/")
-            if (watch := self._working.get(path)) is None:
-                continue
-            decoder = Decoder(watch.package, self._xp, in_place=False)
-            value = watch.space.get(name, MISSING)
-            if value is not MISSING and not one.is_constant:
-                writes += self._lasting(key, watch.whole(name), spoilt, writable)
-            if absent and not one.is_constant:
-                value = MISSING if (made := self._made(key)) is None else decoder.restored(made, value)
-            tree = _edited(one.value.tree, (key,), spoilt, number, absent)
-            watch.space[name] = decoder.restored(one.value._replace(tree=tree), value)
+        for key, value in self._copies.items():
+            if absent and not self._stored[key].is_constant:
+                self._set(key, self._made(key), writable)
+            self._set(key, value._replace(tree=_edited(value.tree, (key,), spoilt, number, absent)), writable)
+        for key, value in self._copies.items():  # a kept leaf may share its memory with a spoilt one
+            if spoilt and not self._stored[key].is_constant:
+                self._set(key, value._replace(tree=_edited(value.tree, (key,), (), 0, spoilt)), writable)
+
+    def _set(self, key: str, value: Encoded | None, writable: Collection[int]) -> None:
+        """Give an attribute a value, or delete it. Unless it is constant, refill it: a closure may refer to it."""
+        path, _, name = key.rpartition("/")
+        if (watch := self._working.get(path)) is not None:
+            decoder = Decoder(watch.package, self._xp, () if self._stored[key].is_constant else writable)
+            watch.space[name] = MISSING if value is None else decoder.restored(value, watch.space.get(name, MISSING))
             if watch.space[name] is MISSING:
                 del watch.space[name]
-        for array in writes:  # only now, since a needed leaf may be a view of it
-            array[...] = _nearest(number, array.dtype)
-
-    def _lasting(self, key: str, own: Encoded, spoilt: Collection[Leaf], writable: Collection[int]) -> Iterator[Any]:
-        """Yield the spoilt arrays that training changes in place: the model may read them by another reference."""
-        for leaf, tree in self._trees[key].items():
-            if leaf in spoilt and isinstance(tree, dict) and tree.get("in_place"):
-                array = own.arrays.get(tree["name"])
-                is_own = array is not None and id(array) in writable and array.flags.owndata and array.flags.writeable
-                if is_own and tree["name"] not in self._stored[key].constants:
-                    yield array
 
 
 def _parts(tree: Any) -> dict[tuple[str, Any], Any]:
@@ -182,14 +186,6 @@ def _leaves(tree: Any, address: Leaf) -> dict[Leaf, Any]:
     """Return the trees of the leaves of the `tree` at an `address`, by their addresses."""
     below = (_leaves(one, (*address, at)) for at, one in _parts(tree).items())
     return {leaf: one for found in below for leaf, one in found.items()} or {address: tree}
-
-
-def _patterns(leaf: Leaf, tree: Any) -> list[Any]:
-    """Return patterns that a leaf shares with leaves of its type whose address differs in one layer or position."""
-    path, _, name = leaf[0].rpartition("/")
-    steps = (*path.split("."), *leaf[1:])
-    kind = (tree["kind"], tree.get("dtype"), len(tree.get("shape", ()))) if isinstance(tree, dict) else type(tree)
-    return [(name, kind, steps[:at], steps[at + 1 :]) for at in range(len(steps))]
 
 
 def _edited(tree: Any, address: Leaf, spoilt: Collection[Leaf], number: int, absent: Collection[Leaf]) -> Any:
