@@ -14,11 +14,19 @@ from mpitrain.training.loop.float_errors import ON_BEHALF
 
 ROOT = Path(__file__).parents[1]
 PAGE = (ROOT / "docs/explanation/architecture.md").read_text(encoding="utf-8")
-OPTIONAL = """
+SEARCHES = """
+    nn.object_search parallel.undeclared_state training.checks.same_outputs training.checks.trial
+    training.loop.carried_state training.loop.edits training.loop.resumed_objects training.loop.sample_arrays
+    training.loop.set_by_callbacks training.loop.stream_state training.loop.unnamed
+"""
+OPTIONAL = f"""
+    {SEARCHES}
     analysis.scaling collectives.formats data.parsing data.readers data.text engines.communicator inference jax keras
-    launch.survive models.decoding models.published.model nn.torch_export ops.emulated parallel.planning programs tools
-    torch training.command.pretrained training.survive
-""".split()  # noqa: SIM905
+    launch.survive models.cnn models.decoding models.gpt models.published.model models.resnet models.unet
+    nn.layers.experts nn.layers.recurrent nn.torch_export ops.emulated optim.lamb optim.lars optim.lbfgs optim.muon
+    parallel.compressors parallel.expert parallel.planning parallel.sequence parallel.tensor programs tools torch
+    training.command.pretrained training.survive
+""".split()
 SHORT = ("--steps", "3", "--progress", "none")
 
 
@@ -150,5 +158,5 @@ def test_the_default_command_takes_the_path_of_the_manual_and_loads_nothing_opti
     assert calls == [line.split()[:2] for line in listed.splitlines()[1:]]
     assert len(calls) <= 28
     assert [name for name in loaded if f"{name}.".startswith(tuple(f"mpitrain.{one}." for one in OPTIONAL))] == []
-    assert len(loaded) <= 574
+    assert len(loaded) <= 495
     assert late == []  # the installation may change while a run trains

@@ -8,8 +8,7 @@ from mpitrain.base.messages.console import Console
 from mpitrain.collectives.algorithm import SHORT_NAMES
 from mpitrain.collectives.catalogue import CATALOGUE
 from mpitrain.errors import UsageError
-from mpitrain.parallel.compressors import COMPRESSORS
-from mpitrain.parallel.strategies.catalogue import STRATEGIES
+from mpitrain.parallel.strategies.catalogue import COMPRESSORS, STRATEGIES
 
 TITLES = {
     "allreduce": "--algorithm: the allreduce that sums the gradients",

@@ -9,11 +9,11 @@ import numpy as np
 from mpitrain.base.process.ownership import is_ours
 from mpitrain.engines.agreement import first_rank
 from mpitrain.errors import FAILURES, UsageError
-from mpitrain.nn.container import descendants
+from mpitrain.nn.container import descendants, has_custom_code
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.program_state import reachable, state_put_back
 from mpitrain.training.checks.readings import Reading, is_same, seeded_inputs
-from mpitrain.training.checks.trial import has_custom_code, worlds_among
+from mpitrain.training.checks.trial import worlds_among
 from mpitrain.training.description.changes import (
     component_changes,
     learners_of,

@@ -21,7 +21,7 @@ from collections.abc import Collection, Sequence
 from copy import copy
 from functools import cached_property
 from types import ModuleType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -30,7 +30,6 @@ from mpitrain.base.memory import empty
 from mpitrain.nn.container import Container, Wrapper, descendants, joined, with_layers
 from mpitrain.nn.declaration import declaration_of
 from mpitrain.nn.layer import Call, Layer
-from mpitrain.nn.layers.attention import Attention
 from mpitrain.nn.layers.shape import has_wide_window
 from mpitrain.nn.modules.outline import Inlined
 from mpitrain.nn.notes import is_built_in
@@ -38,6 +37,9 @@ from mpitrain.nn.padding import keep_host_copy
 from mpitrain.nn.positions import DEVICE_PADDINGS, Heads, Positions, spans
 from mpitrain.ops.attention import Bounds, Variant
 from mpitrain.ops.gather import Origins, gather
+
+if TYPE_CHECKING:
+    from mpitrain.nn.layers.attention import Attention
 
 # Below either of these, packing costs more than it saves.
 LEAST_SHARE = 0.02  # of the positions that are skipped: the others are copied
@@ -74,7 +76,7 @@ class PackedSamples(Positions):
     def samples_of(self, number: int) -> slice:
         return slice(number, number + 1)
 
-    def attend(self, layer: Attention, heads: Heads, mask: Array | None, variant: Variant) -> tuple[Array, Array]:
+    def attend(self, layer: "Attention", heads: Heads, mask: Array | None, variant: Variant) -> tuple[Array, Array]:
         q = heads[0]
         mixed, sums = empty(q.shape, q.dtype), []
         for number, (_, span) in enumerate(spans(self.pieces)):
@@ -84,7 +86,7 @@ class PackedSamples(Positions):
         return mixed, np.concatenate(sums, axis=2)
 
     def attend_backward(
-        self, layer: Attention, heads: Heads, mask: Array | None, variant: Variant, result: Heads, gradients: Heads
+        self, layer: "Attention", heads: Heads, mask: Array | None, variant: Variant, result: Heads, gradients: Heads
     ) -> None:
         mixed, logsumexp, dy = result
         for number, (_, span) in enumerate(spans(self.pieces)):
@@ -130,12 +132,12 @@ class _PackedOnDevice(Positions):
         """Undo `take`, with zeros as padding."""
         return gather(packed, self._places, (len(self.pieces), self.length))
 
-    def attend(self, layer: Attention, heads: Heads, mask: Array | None, variant: Variant) -> tuple[Array, Array]:
+    def attend(self, layer: "Attention", heads: Heads, mask: Array | None, variant: Variant) -> tuple[Array, Array]:
         mask, variant = mask if self._has_holes else None, variant._replace(bounds=self._bounds)
         return layer.attend(heads, mask, layer.causal, variant)
 
     def attend_backward(
-        self, layer: Attention, heads: Heads, mask: Array | None, variant: Variant, result: Heads, gradients: Heads
+        self, layer: "Attention", heads: Heads, mask: Array | None, variant: Variant, result: Heads, gradients: Heads
     ) -> None:
         mask, variant = mask if self._has_holes else None, variant._replace(bounds=self._bounds)
         layer.attend_backward(heads, mask, layer.causal, variant, result, gradients)

@@ -1,4 +1,4 @@
-"""Parameters chosen by patterns of their names, to freeze them or to give them settings of their own.
+"""Parameters chosen by patterns of their names, to freeze them or to give them settings; and those of experts.
 
     encoder          the layer of that path, with all parameters in it
     *.bias           shell wildcards: * is any text, ? one character, [12] one of these
@@ -10,9 +10,11 @@ A tied parameter is chosen by any of its names.
 from collections.abc import Collection, Sequence
 from difflib import get_close_matches
 from fnmatch import fnmatchcase
+from typing import Any
 
 from mpitrain.errors import UsageError
-from mpitrain.nn.container import descendants, joined, owners_of
+from mpitrain.nn.container import descendants, joined, leaves, owners_of
+from mpitrain.nn.declaration import declaration_of
 from mpitrain.nn.layer import Layer
 
 
@@ -70,3 +72,28 @@ def frozen_parameters(model: Layer, freeze: Sequence[str]) -> frozenset[str]:
             agreed=True,
         )
     return frozen
+
+
+def mixtures(model: Layer) -> dict[str, Any]:
+    """Return the network's mixtures of experts by path."""
+    return {path: layer for path, layer in leaves(model) if declaration_of(layer).role == "experts"}
+
+
+def experts_in(model: Layer) -> set[str]:
+    """Return the names of the parameters of all experts that ranks can share."""
+    return {name for path, layer in mixtures(model).items() for row in _names_by_expert(path, layer) for name in row}
+
+
+def unevenly_frozen(model: Layer, frozen: Collection[str]) -> str:
+    """Return the path of a mixture whose experts are frozen differently, or "". Some ranks would skip its backward."""
+    for path, layer in mixtures(model).items():
+        if len({tuple(name in frozen for name in row) for row in _names_by_expert(path, layer)}) > 1:
+            return path or "the model"
+    return ""
+
+
+def _names_by_expert(path: str, layer: Any) -> list[list[str]]:
+    """Return the names of the parameters of each expert. A subclass that stays whole has none."""
+    if declaration_of(layer).cut != "experts":
+        return []
+    return [[joined(path, one.name) for one in layer.parameters_of(number)] for number in range(layer.experts)]

@@ -9,7 +9,7 @@
 | powersgd(rank=4)      | 4 rank (rows + columns) bytes for a matrix | Vogels, Karimireddy and Jaggi, PowerSGD, 2019  |
 """
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from math import prod
 
 import numpy as np
@@ -426,8 +426,3 @@ class PowerSGD(Compressor):
 
     def state(self) -> dict[str, Array]:
         return {"rights": self.rights}
-
-
-COMPRESSORS: Mapping[str, type[Compressor]] = {
-    "bf16": Half, "fp16": Float16, "topk": TopK, "qsgd": QSGD, "sign": Sign, "powersgd": PowerSGD,
-}  # fmt: skip

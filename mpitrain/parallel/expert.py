@@ -16,7 +16,6 @@ With T tokens on a rank, k experts for each and an even load, a rank sends 4 k T
     Lepikhin et al., GShard: scaling giant models with conditional computation and automatic sharding, ICLR 2021
 """
 
-from collections.abc import Collection
 from typing import Any
 
 import numpy as np
@@ -25,10 +24,11 @@ from mpitrain.base.array import Array, namespace
 from mpitrain.base.memory import empty
 from mpitrain.data import share
 from mpitrain.errors import UsageError
-from mpitrain.nn.container import Container, joined, leaves, with_layers
+from mpitrain.nn.container import Container, with_layers
 from mpitrain.nn.declaration import declaration_of
 from mpitrain.nn.layer import Call, Layer, Transfer
 from mpitrain.nn.layers.experts import Dispatch, MixtureOfExperts
+from mpitrain.nn.selection import experts_in, mixtures
 from mpitrain.ops.embedding import gather
 from mpitrain.world import World
 
@@ -110,28 +110,3 @@ def _dealt(layer: Any, world: World) -> Layer:
     if tied := sorted(experts_in(layer) & {*layer.ties, *layer.ties.values()}):
         raise UsageError(f"expert: {tied[0]} is tied, expected experts that are used at one place", agreed=True)
     return with_layers(layer, {name: _dealt(child, world) for name, child in layer.children().items()})
-
-
-def mixtures(model: Layer) -> dict[str, Any]:
-    """Return the network's mixtures of experts by path."""
-    return {path: layer for path, layer in leaves(model) if declaration_of(layer).role == "experts"}
-
-
-def experts_in(model: Layer) -> set[str]:
-    """Return the names of the parameters of all experts that ranks can share."""
-    return {name for path, layer in mixtures(model).items() for row in _names(path, layer) for name in row}
-
-
-def unevenly_frozen(model: Layer, frozen: Collection[str]) -> str:
-    """Return the path of a mixture whose experts are frozen differently, or "". Some ranks would skip its backward."""
-    for path, layer in mixtures(model).items():
-        if len({tuple(name in frozen for name in row) for row in _names(path, layer)}) > 1:
-            return path or "the model"
-    return ""
-
-
-def _names(path: str, layer: MixtureOfExperts) -> list[list[str]]:
-    """Return the names of the parameters of each expert. A subclass that stays whole has none."""
-    if declaration_of(layer).cut != "experts":
-        return []
-    return [[joined(path, one.name) for one in layer.parameters_of(number)] for number in range(layer.experts)]

@@ -13,7 +13,7 @@ import numpy as np
 
 from mpitrain.base.array import Array
 from mpitrain.ops.tape.traced import is_array
-from mpitrain.optim import LBFGS, Adam, AdamW
+from mpitrain.optim import Adam, AdamW, Optimiser
 from mpitrain.optim.groups import Segment
 from mpitrain.parallel.optimiser_checks import optimisers_in
 
@@ -65,8 +65,8 @@ class IdleParameters:
             for holder, name in _vectors_of(optimiser, count) if idle else ():
                 kept += [(holder, name, part, holder[name][..., part].copy()) for part in idle]
             for one in optimisers_in(optimiser):
-                if isinstance(one, LBFGS):
-                    one._idle = idle
+                if one._needs.repeated_passes:
+                    vars(one)["_idle"] = idle
                 elif isinstance(one, Adam) and len(one.values) == count:
                     one._lags = self._lags(parts)
         yield
@@ -93,7 +93,8 @@ def _within(span: slice, whole: slice) -> slice | None:
 
 def _vectors_of(optimiser: Any, count: int) -> list[tuple[dict[str, Any], str]]:
     """Return where an optimiser of `count` values keeps these and its vectors, or stacks of them: a dict and a key."""
-    if isinstance(optimiser, LBFGS):  # a part of its history must not change alone
+    if isinstance(optimiser, Optimiser) and optimiser._needs.repeated_passes:
+        # L-BFGS: a part of its history must not change alone.
         return []
     holders = [vars(one) for one in (optimiser, *optimisers_in(optimiser))]
     holders += [holder["own"] for holder in holders if "own" in holder]

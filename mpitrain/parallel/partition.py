@@ -4,7 +4,7 @@ import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import cached_property, partial
 from types import SimpleNamespace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -16,19 +16,19 @@ from mpitrain.nn.container import copied, leaves
 from mpitrain.nn.declaration import declaration_of
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout
+from mpitrain.nn.selection import experts_in
 from mpitrain.ops.cast import converted
 from mpitrain.parallel.copies import Sharing
-from mpitrain.parallel.expert import expert, experts_in
-from mpitrain.parallel.lockstep import Lockstep
 from mpitrain.parallel.mesh import OWN_PARAMETERS, REPLICAS, Mesh, ReplicaSides, meshes, nearest
 from mpitrain.parallel.pieces import ParameterOwners
 from mpitrain.parallel.pipeline import PipelineSplit, PipelineStage
 from mpitrain.parallel.pipeline_schedules import named
-from mpitrain.parallel.sequence import check_divisible
-from mpitrain.parallel.space.slabs import Slabs
-from mpitrain.parallel.tensor import check_shared, tensor
 from mpitrain.parallel.wide_sums import sum_type
 from mpitrain.world import Event, World
+
+if TYPE_CHECKING:
+    from mpitrain.parallel.lockstep import Lockstep
+    from mpitrain.parallel.space.slabs import Slabs
 
 
 class ModelPartition:
@@ -43,6 +43,8 @@ class ModelPartition:
     Its `sides` say which ranks have the same part, and who sums their gradients. That depends on whether all replicas
     have `one_model`.
     """
+
+    slabs: "Slabs | None"
 
     def __init__(
         self,
@@ -66,6 +68,9 @@ class ModelPartition:
         experts = experts_in(model)
         try:
             if self.ring is not None:  # before it gets a part of the inputs
+                from mpitrain.parallel.sequence import RingAttention, check_divisible
+
+                self.ring_attention = partial(RingAttention, self.ring)
                 check_divisible(model)
             flops = costs() if stages.size > 1 else {}
             model, cutting = cut(model, flops, groups, stages.size, entry.parts)
@@ -84,7 +89,11 @@ class ModelPartition:
         self.layout, self.frozen = held.only(held.parameters.keys() - frozen), held.only(frozen)
         self.unpadded = self.layout  # the trainer pads `layout` for a device
         self.stage = PipelineStage(stages, entry.schedule, parts, empty)
-        self.slabs = Slabs(mesh["space"], self.stage.wait) if mesh.sides["space"] > 1 else None
+        self.slabs = None
+        if mesh.sides["space"] > 1:
+            from mpitrain.parallel.space.slabs import Slabs
+
+            self.slabs = Slabs(mesh["space"], self.stage.wait)
         # Whose gradients of a parameter are summed, by whether it is cut, and whether it is an expert's.
         summing = {(False, False): ("expert", "tensor"), (True, False): ("expert",), (False, True): ("tensor",)}
         self._summing = [
@@ -215,13 +224,19 @@ def cut(
     """
     sharing = {side: group for side, group in groups.items() if group.size > 1}
     if "sequence" in sharing:
+        from mpitrain.parallel.sequence import check_divisible
+
         check_divisible(model)
     if stages > 1:
         # The layers will know other ties. A dropout has none, and the program may still set its `p`.
         model = copied(model, keeps=lambda layer: is_ours(type(layer)) and not (layer.parameters() or layer.buffers()))
     if "expert" in sharing:
+        from mpitrain.parallel.expert import expert
+
         model = expert(model, sharing["expert"])
     if "tensor" in sharing:
+        from mpitrain.parallel.tensor import check_shared, tensor
+
         model = tensor(model, sharing["tensor"])
         check_shared(model)
     return model, PipelineSplit(model, costs, stages, parts) if stages > 1 else None

@@ -312,6 +312,8 @@ class VocabParallelHead(ColumnParallelLinear):
     own samples, so that any loss and metric can follow.
     """
 
+    _splits_vocabulary = True
+
     def transfers(self, taken: float, given: float) -> tuple[Transfer, ...]:
         logits = (Transfer(when, "alltoall", ("tensor",), given) for when in ("forward", "backward"))
         return (*super().transfers(taken, given), *logits)

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from itertools import groupby, pairwise
-from typing import Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import numpy as np
 
@@ -25,18 +25,17 @@ from mpitrain.ops.flat import Postponed
 from mpitrain.ops.norm import clip_factor, square_bins, sum_of_bins, sum_of_squares
 from mpitrain.optim import SGD, Adagrad, Adam, AdamW, Average, Clipped, Lion, LossScale, Optimiser, clip_norm
 from mpitrain.optim.groups import GroupedOptimiser, Segment
-from mpitrain.optim.lbfgs import Evaluate, Searched
-from mpitrain.optim.muon import GroupedMuon, Matrix
 from mpitrain.optim.optimiser import Needs, needs_of
 from mpitrain.parallel.copies import Copies
-from mpitrain.parallel.idle import IdleParameters
-from mpitrain.parallel.matrix_owners import MatrixOwners
 from mpitrain.parallel.optimiser_checks import HALF, CustomSteps, SeededSteps, optimisers_in, serve
 from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.pieces import Shard
-from mpitrain.parallel.products import sum_products
-from mpitrain.parallel.undeclared_state import CustomAttributes, holder_of_optimiser
 from mpitrain.world import World
+
+if TYPE_CHECKING:
+    from mpitrain.optim.lbfgs import Evaluate, Searched
+    from mpitrain.parallel.idle import IdleParameters
+    from mpitrain.parallel.undeclared_state import CustomAttributes
 
 
 class GroupSettings(NamedTuple):
@@ -58,6 +57,8 @@ class Update:
     `reproducible`: norms do not depend on how the ranks share the parameters.
     """
 
+    attributes: "CustomAttributes | None"
+    idle: "IdleParameters | None"
     is_taken = False
     """Whether the optimiser has already stepped when the strategy calls `apply`, as in a PyTorch loop."""
 
@@ -119,18 +120,22 @@ class Update:
             check_same_products(self._peers or world, f"the optimiser {type(self.plain).__name__}", namespace(values))
         self.repeats_passes = getattr(self.plain, "_needs", self._needs).repeated_passes
         if self.repeats_passes:
+            from mpitrain.parallel.products import sum_products
+
             vars(self.plain)["_sum"] = partial(
                 sum_products, world, is_sharded=part is not None, exact=reproducible, peers=self._peers
             )
         self._custom: CustomSteps | None = None
-        self.attributes: CustomAttributes | None = None
+        self.attributes = None
         if self.segments and not is_ours(type(self.plain)):
             self._custom = CustomSteps([part.optimiser for part in self.segments], values)
+            from mpitrain.parallel.undeclared_state import CustomAttributes, holder_of_optimiser
+
             self.attributes = CustomAttributes(
                 [holder_of_optimiser(one, span) for span, _, one in self.segments], values
             )
         self.seeded_steps = self._tried(optimiser, decays)
-        self.idle: IdleParameters | None = None
+        self.idle = None
         self.average = Average(values, average) if average else None
         self.loss_scale = LossScale() if scaled else None
         self.skipped = 0
@@ -212,9 +217,11 @@ class Update:
             options |= self._matrices(self._hidden(weights), start)
         return options
 
-    def watch_idle(self, names: Sequence[str], is_noisy: bool) -> IdleParameters:
+    def watch_idle(self, names: Sequence[str], is_noisy: bool) -> "IdleParameters":
         """Let steps skip the parameters that the result is told of. The arguments are those of `IdleParameters`."""
         spans = {slot.name: self._own(slot.span) for slot in self._partition.layout.slots}
+        from mpitrain.parallel.idle import IdleParameters
+
         self.idle = IdleParameters(names, spans, self.segments, is_noisy)
         return self.idle
 
@@ -232,8 +239,12 @@ class Update:
             return
         shards = SoloWorld() if self.part is None else self.world
         lengths = [len(self._values[self._own(slot.span)]) for slot in slots]
+        from mpitrain.parallel.matrix_owners import MatrixOwners
+
         owners = MatrixOwners(shards, self._partition.group, [layout.parameters[slot.name] for slot in slots], lengths)
         if isinstance(self.optimiser, GroupedOptimiser):
+            from mpitrain.optim.muon import GroupedMuon
+
             self.optimiser = GroupedMuon(self._values, self.optimiser.segments, owners)
         else:
             vars(self.optimiser)["_owners"] = owners
@@ -252,6 +263,8 @@ class Update:
             if part is not None:
                 first = next((max(0, p.start - slot.offset) for p in part.pieces if p.stop > slot.offset), 0)
             shape = self._partition.layout.parameters[slot.name].shape
+            from mpitrain.optim.muon import Matrix
+
             matrices.append(Matrix(self._own(slot.span, start), first, (shape[0], math.prod(shape[1:]))))
         return {"matrices": matrices} | ({} if part is None else {"gathered": partial(self._whole, slots)})
 
@@ -376,7 +389,7 @@ class Update:
             ranks.allreduce(squares)
         return bool(np.isfinite(to_host(squares)).all())
 
-    def search(self, loss: float, gradients: Array, evaluate: Evaluate, lr: float) -> Searched:
+    def search(self, loss: float, gradients: Array, evaluate: "Evaluate", lr: float) -> "Searched":
         """Take the step of an optimiser that `repeats_passes`; see `LBFGS.search`. Collective."""
         self._note_norm(self._clipped(gradients))
         with self._stepping(self.idle is not None and self.idle.count_step(gradients)):

@@ -11,8 +11,8 @@ from task_data import write_task_data
 
 from mpitrain.models import MODELS
 from mpitrain.optim import OPTIMISERS
-from mpitrain.parallel.compressors import COMPRESSORS
 from mpitrain.parallel.pipeline_schedules import SCHEDULES
+from mpitrain.parallel.strategies.catalogue import COMPRESSORS
 
 PROGRAM = Path(__file__).parents[1] / "real_cupy" / "trainings.py"
 

@@ -16,8 +16,8 @@ from mpitrain.models import CLASSES
 from mpitrain.models.recipe import SIZES, Size
 from mpitrain.nn import Attention, Dropout, Embedding, Linear, Sequential
 from mpitrain.nn.initialise import normal
-from mpitrain.parallel.compressors import COMPRESSORS
 from mpitrain.parallel.pipeline_schedules import SCHEDULES
+from mpitrain.parallel.strategies.catalogue import COMPRESSORS
 from mpitrain.training.command.build import build
 from mpitrain.training.command.config import Config
 from mpitrain.training.loop.summary import replicas_alike

@@ -8,6 +8,7 @@ import inspect
 import sys
 from collections.abc import Callable
 from functools import cache, partial
+from types import CodeType, FunctionType
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 from weakref import WeakValueDictionary
 
@@ -116,3 +117,14 @@ class CheckedAttributes(NativeArguments):
                 if why := why or (self._why_in_vain(name) if is_argument else ""):
                     raise UsageError(f"{type(self).__name__}.{name} = ... has no effect: {why}")
             return self._set_argument(name, value) if is_argument else super().__setattr__(name, value)
+
+
+def names_in(code: CodeType) -> set[str]:
+    """Return the globals and attributes that some code names, also in its comprehensions and inner functions."""
+    return set(code.co_names).union(*(names_in(one) for one in code.co_consts if isinstance(one, CodeType)))
+
+
+def globals_of(function: FunctionType) -> dict[str, Any]:
+    """Return the globals that a function names."""
+    names = sorted(names_in(function.__code__))
+    return {name: function.__globals__[name] for name in names if name in function.__globals__}

@@ -3,6 +3,7 @@
 import sys
 from collections.abc import Iterator, Mapping
 from importlib import import_module
+from types import ModuleType
 from typing import Any, TypeVar
 
 from mpitrain.base.messages.python_guesses import missing_name
@@ -28,7 +29,15 @@ def offer_lazily(module: str, homes: Mapping[str, str]) -> None:
         known[name] = getattr(import_module(home_of[name]), name)
         return known[name]
 
+    class Offering(ModuleType):
+        def __setattr__(self, name: str, value: Any) -> None:
+            # Importing models/gpt.py would otherwise put that module in the place of its function `models.gpt`.
+            if not (isinstance(value, ModuleType) and home_of.get(name) == value.__name__):
+                super().__setattr__(name, value)
+
     known.update(__getattr__=fetch, __dir__=lambda: sorted({*known, *home_of}))
+    if any(home == f"{module}.{name}" for name, home in home_of.items()):
+        sys.modules[module].__class__ = Offering
 
 
 class LazyTable(Mapping[str, T]):

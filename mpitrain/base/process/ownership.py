@@ -6,7 +6,9 @@ module has added to PYTHONPATH; or into any folder with a record that lists it, 
 
 import os
 import sys
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from enum import Enum
 from functools import lru_cache, partial
 from types import FrameType, ModuleType
@@ -16,6 +18,10 @@ PACKAGE = os.path.dirname(os.path.dirname(os.path.dirname(__file__))) + os.sep
 STANDARD = (os.path.dirname(os.__file__) + os.sep, "<frozen")
 
 
+HAS_PROGRAM = ContextVar("has program", default=True)
+"""Whether code of a user may take part in the run. Only the command knows that none does."""
+
+
 class Owner(Enum):
     """Who has written some code."""
 
@@ -23,6 +29,16 @@ class Owner(Enum):
     PYTHON = "Python's standard library"
     LIBRARY = "an installed library"
     USER = "the user"
+
+
+@contextmanager
+def running_program(has_program: bool) -> Iterator[None]:
+    """Set `HAS_PROGRAM` within a block."""
+    token = HAS_PROGRAM.set(has_program)
+    try:
+        yield
+    finally:
+        HAS_PROGRAM.reset(token)
 
 
 def is_ours(code: Any) -> bool:

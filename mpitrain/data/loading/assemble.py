@@ -29,7 +29,6 @@ from mpitrain.data.loading.holdout import (
     tenth_is_fair,
 )
 from mpitrain.data.loading.request import Request
-from mpitrain.data.loading.resize import resized_arrays
 from mpitrain.data.samples.batch import IGNORED
 from mpitrain.data.samples.labelled import Features, Images, Labelled, Series, Sounds, Texts, Volumes, WholeTexts
 from mpitrain.data.samples.normalise import LOOKED_AT, Infinite, Statistics, missing_together, spread
@@ -161,6 +160,8 @@ def _for_model(request: Request, found: Found) -> Found:
     if schema.kind == "images":
         schema = replace(schema, mean=preprocessing.mean, deviation=preprocessing.deviation, value_range=(0, 255))
         if not found.resized:
+            from mpitrain.data.loading.resize import resized_arrays
+
             images = resized_arrays(request, preprocessing, [part.inputs for part in found.parts])
             parts = [part._replace(inputs=rows) for part, rows in zip(found.parts, images, strict=True)]
             found = found._replace(parts=parts, identity=[found.identity, preprocessing.to_dict()])

@@ -16,8 +16,9 @@ from mpitrain.nn.declaration import Declaration, Scope, TorchName
 from mpitrain.nn.initialise import he_normal, normal, zeros
 from mpitrain.nn.layer import Call, Parameter, take_row_sum
 from mpitrain.nn.layers.convolution_rules import convolve
-from mpitrain.nn.layers.shape import AsImage, AxisWindow, OnVolumes, Triple, Windowed, triple
+from mpitrain.nn.layers.shape import AsImage, AxisWindow, Triple, Windowed, triple
 from mpitrain.nn.layers.unpadded import is_padded, without_padding
+from mpitrain.nn.layers.volumes import OnVolumes
 from mpitrain.nn.marks import Marked
 from mpitrain.nn.notes import kept_for_weight, notes_on
 from mpitrain.ops import volumes

@@ -8,8 +8,9 @@ from mpitrain.base.array import Array, namespace
 from mpitrain.base.memory import empty
 from mpitrain.nn.declaration import Declaration, Scope
 from mpitrain.nn.layer import Call
-from mpitrain.nn.layers.shape import AsImage, AxisWindow, OnVolumes, Triple, Windowed, triple
+from mpitrain.nn.layers.shape import AsImage, AxisWindow, Triple, Windowed, triple
 from mpitrain.nn.layers.unpadded import without_padding
+from mpitrain.nn.layers.volumes import OnVolumes
 from mpitrain.nn.marks import Marked
 from mpitrain.nn.padding import checked_mask, tamed
 from mpitrain.ops.average_pool import average_pool, average_pool_gradient

@@ -2,9 +2,8 @@
 
 import copy
 import math
-from collections.abc import Sequence
 from numbers import Integral
-from typing import Any, ClassVar, NamedTuple, Self
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Self
 
 import numpy as np
 
@@ -14,9 +13,10 @@ from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.layers.unpadded import without_padding
 from mpitrain.nn.marks import Marked
 from mpitrain.nn.padding import filled, fits, keep_host_copy, on_host
-from mpitrain.ops.convolution import Window, padding_modes
 from mpitrain.ops.tape.traced import plain
-from mpitrain.ops.volumes import VolumeWindow
+
+if TYPE_CHECKING:
+    from mpitrain.ops.convolution import Window
 
 Triple = tuple[int, int, int]
 
@@ -66,7 +66,7 @@ class Windowed(Marked):
     """A layer that slides a window over its input: a convolution, a pooling or an upsampling."""
 
     _fixed_arguments: ClassVar[tuple[str, ...]] = ("window",)
-    window: Window
+    window: "Window"
     _axis = 0  # the axis of `window` that slides along axis 1 of the input
 
     @property
@@ -90,7 +90,7 @@ class Windowed(Marked):
 
     def _first_axis(self) -> AxisWindow:
         """Return how the window slides along axis 1 of the input."""
-        return _along(self.window, self._axis)
+        return window_along(self.window, self._axis)
 
     def _with_first_padding(self, zeros: int) -> Self:
         """Return a copy with so many `zeros` as its padding along axis 1. It shares the arrays that are bound now."""
@@ -98,7 +98,7 @@ class Windowed(Marked):
         other.window = self.window.with_padding(self._axis, zeros)
         return other
 
-    def _windows(self) -> tuple[Window, ...]:
+    def _windows(self) -> "tuple[Window, ...]":
         """Return the window of the last two sides, after that of the depth if there is one."""
         return (self.window,)
 
@@ -108,62 +108,9 @@ def has_wide_window(layer: Layer) -> bool:
     return isinstance(layer, Windowed) and layer._first_axis()[:3] != (1, 1, 0)
 
 
-def _along(window: Window, axis: int) -> AxisWindow:
+def window_along(window: "Window", axis: int) -> AxisWindow:
+    """Return the part of a window that slides along one axis."""
     return AxisWindow(window.reach[axis], window.stride[axis], window.padding[axis], window.mode[axis])
-
-
-class OnVolumes(Windowed):
-    """A layer whose window slides over volumes. Sizes are triples (deep, down, across); `window` has the last two."""
-
-    _fixed_arguments = ("window", "kernel", "stride", "padding", "dilation")
-
-    def __init__(
-        self,
-        kernel: int | Triple,
-        stride: int | Triple,
-        padding: int | Triple,
-        dilation: int | Triple = 1,
-        padding_mode: str | Sequence[str] = "zeros",
-    ):
-        self.kernel, self.stride = triple("kernel", kernel, 1), triple("stride", stride, 1)
-        self.padding, self.dilation = triple("padding", padding, 0), triple("dilation", dilation, 1)
-        first, *modes = padding_modes(padding_mode, self.padding)
-        self.window = Window.of(self.kernel[1:], self.stride[1:], self.padding[1:], self.dilation[1:], modes)
-        self._padding_mode = (first, *modes)  # a setting that runs store
-        sizes = (self.kernel[0], 1), (self.stride[0], 1), (self.padding[0], 0), (self.dilation[0], 1)
-        self._deep = Window.of(*sizes, first)  # the window along the depth
-
-    @property
-    def _volume_window(self) -> VolumeWindow:
-        return VolumeWindow(self._deep, self.window)
-
-    def _first_axis(self) -> AxisWindow:
-        return _along(self._deep, 0)
-
-    def _with_first_padding(self, zeros: int) -> Self:
-        other = super()._with_first_padding(zeros)
-        other.window, other._deep = self.window, self._deep.with_padding(0, zeros)
-        other.padding = (zeros, *self.padding[1:])
-        return other
-
-    def _windows(self) -> tuple[Window, ...]:
-        return self._deep, self.window
-
-    def _check_axes(self, x: Array, channels: int | None = None) -> None:
-        """Raise ValueError unless `x` is a batch of volumes, with so many channels if they are given."""
-        if x.ndim != 5 or channels not in (None, x.shape[4]):
-            expected = f"(batch, depth, height, width, {channels or 'channels'})"
-            raise ValueError(f"{self.path or type(self).__name__}: expected {expected}, found {x.shape}")
-
-    def _check_fit(self, x: Array) -> None:
-        """Raise ValueError unless a window fits these volumes."""
-        try:
-            self._volume_window.sides(x.shape[1:4])
-        except ValueError:
-            raise ValueError(
-                f"{self.path or type(self).__name__}: a kernel of {self.kernel} with dilation {self.dilation} does not "
-                f"fit a volume of {x.shape[1:4]} with padding {self.padding}"
-            ) from None
 
 
 def triple(name: str, value: Any, least: int) -> Triple:

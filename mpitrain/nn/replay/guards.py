@@ -18,10 +18,10 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.base.process.assignments import globals_of
 from mpitrain.base.process.ownership import Owner, is_ours, owner_of, package_of
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.notes import is_built_in
-from mpitrain.nn.program_state import globals_of
 from mpitrain.nn.replay.proxy import Proxy
 
 MOST_ITEMS, MOST_BYTES = 256, 64 << 10

@@ -17,8 +17,8 @@ from mpitrain.nn.modules.module import Weight
 from mpitrain.nn.modules.outline import Inlined
 from mpitrain.nn.modules.recompute import recomputed_blocks
 from mpitrain.nn.notes import notes_on
+from mpitrain.nn.selection import experts_in, unevenly_frozen
 from mpitrain.ops.tape.traced import flattened
-from mpitrain.parallel.expert import experts_in, unevenly_frozen
 from mpitrain.parallel.frozen import Types, are_constant, division_of, frozen_types
 from mpitrain.parallel.frozen_shards import Division, frozen_blocks
 from mpitrain.parallel.partition import cut

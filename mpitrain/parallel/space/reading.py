@@ -27,9 +27,9 @@ class SlabSamples(NamedTuple):
 
     @classmethod
     def of(cls, samples: Any, mesh: Mesh) -> Self | None:
-        """Return this rank's slab of the samples; None without space ranks, or if they cannot be read in slabs."""
+        """Return this rank's slab of the samples; None if they cannot be read in slabs."""
         kind = type(samples)
-        if mesh.sides["space"] == 1 or not (hasattr(kind, "_slab") and is_ours(kind)):
+        if not (hasattr(kind, "_slab") and is_ours(kind)):
             return None
         if (no_rows := samples._slab(range(0))) is None:
             return None

@@ -8,7 +8,7 @@ import runpy
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from mpitrain.base.messages.spelling import spelled
 from mpitrain.base.process.assignments import parameters_of
@@ -18,8 +18,10 @@ from mpitrain.collectives.catalogue import listed
 from mpitrain.collectives.graphs import is_graph_file
 from mpitrain.collectives.source_lines import in_words, line_raised
 from mpitrain.errors import UsageError
-from mpitrain.parallel.compressors import COMPRESSORS, Compressor, TopK
 from mpitrain.parallel.strategies.strategy import Strategy
+
+if TYPE_CHECKING:
+    from mpitrain.parallel.compressors import Compressor
 
 STRATEGIES = LazyTable[type[Strategy]](
     sync="parallel.strategies.data_parallel:DataParallel",
@@ -49,6 +51,16 @@ COMPRESSED = LazyTable[type[Strategy]](
 
 WITH_TOPK = LazyTable[type[Strategy]](diloco="parallel.strategies.sparse_loco:SparseLoCo")
 """The strategies that have a rule of their own with --compress topk."""
+
+COMPRESSORS = LazyTable[type["Compressor"]](
+    bf16="parallel.compressors:Half",
+    fp16="parallel.compressors:Float16",
+    topk="parallel.compressors:TopK",
+    qsgd="parallel.compressors:QSGD",
+    sign="parallel.compressors:Sign",
+    powersgd="parallel.compressors:PowerSGD",
+)
+"""The compressors by their names in --compress."""
 
 NOT_THEIRS = ("seed", "algorithm", "bucket_bytes")
 """Options that the run has, and gives to its strategy."""
@@ -85,6 +97,8 @@ def strategy_named(text: str, compress: str | None = None) -> partial[Strategy]:
                 f"{spelled('compress', compress)}: expected none with {spelled('strategy', name)}; "
                 f"{_several(COMPRESSED)} can"
             )
+        from mpitrain.parallel.compressors import TopK
+
         kinds = WITH_TOPK if name in WITH_TOPK and compressor.func is TopK else COMPRESSED
         if name == "sync" and compressor.func.of_updates:  # type: ignore[attr-defined]
             name = "local"
@@ -111,7 +125,7 @@ def without_graph_file(text: str) -> tuple[str, str | None]:
     return f"{name}({', '.join(map('='.join, given.items()))})" if given else name, file
 
 
-def compressor_named(text: str) -> partial[Compressor]:
+def compressor_named(text: str) -> "partial[Compressor]":
     """Look up a compressor by the text that --compress takes. Raise `UsageError` if the text is wrong."""
     name, given = _parts("compress", text)
     kind = _kind("compress", name, COMPRESSORS)

@@ -21,7 +21,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import cached_property, partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -32,12 +32,14 @@ from mpitrain.nn.layer import Call, Guarded, Layer
 from mpitrain.nn.layout import Layout
 from mpitrain.nn.modules.outline import Inlined, divided_modules, with_conditions
 from mpitrain.ops.cast import add_up, cast
-from mpitrain.parallel.fixed_tree import TreeSum
 from mpitrain.parallel.pieces import Shard, drawn
 from mpitrain.parallel.strategies.buckets import Bucket, BucketBuffers, BucketedStrategy, Place, cut_buckets, staying
 from mpitrain.parallel.strategies.strategy import Exchanged, Strategy, wide
 from mpitrain.parallel.update import Update
 from mpitrain.world import Work, World
+
+if TYPE_CHECKING:
+    from mpitrain.parallel.fixed_tree import TreeSum
 
 
 class ShardedOptimiser(BucketedStrategy):
@@ -247,7 +249,7 @@ class ShardedGradients(ShardedOptimiser):
 
     keeps_gradients = False
     _passes = 0  # of this step that have been exchanged
-    tree: TreeSum | None = None  # adds the sums of the passes, if they must have one order
+    tree: "TreeSum | None" = None  # adds the sums of the passes, if they must have one order
 
     @cached_property
     def bucket_of(self) -> dict[str, int]:

@@ -28,15 +28,15 @@ from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout
 from mpitrain.ops.cast import cast
 from mpitrain.optim.optimiser import load_arrays
-from mpitrain.parallel.error_feedback import ErrorFeedback
 from mpitrain.parallel.pieces import Shard
 from mpitrain.parallel.traffic import CountedWorld, Traffic
-from mpitrain.parallel.undeclared_state import CustomAttributes, Holder
 from mpitrain.parallel.update import Update
 from mpitrain.world import Plan, World
 
 if TYPE_CHECKING:
+    from mpitrain.parallel.error_feedback import ErrorFeedback
     from mpitrain.parallel.strategies.buckets import BucketedStrategy
+    from mpitrain.parallel.undeclared_state import CustomAttributes
 
 NOTHING: tuple[float, ...] = (0.0, 0.0, 0.0)
 """What a rank asks for that asks for nothing; see `Strategy.asked`."""
@@ -143,14 +143,14 @@ class Strategy(NativeArguments):
     """The name of the graph on which the strategy's state depends, if it has one."""
     every = 1
     """Steps between two exchanges."""
-    feedback: ErrorFeedback | None = None
+    feedback: "ErrorFeedback | None" = None
     """The compressor and its error feedback, if the strategy compresses what it sends."""
     overlapped = 0.0
     """The seconds for which it has exchanged during the passes of this step so far."""
     _sample_weights: np.ndarray | None = None  # of all replicas, with a mean of 1; None if they count equally
     _pace = 1.0  # with `own_pace`: the steps of the run for each one that this rank has taken
     _averaged = False  # the masters and their moving average have changed places
-    custom_attributes: CustomAttributes | None = None
+    custom_attributes: "CustomAttributes | None" = None
     """The state that a program's subclass keeps without declaring it."""
 
     def __init_subclass__(cls, **options: Any) -> None:
@@ -237,6 +237,8 @@ class Strategy(NativeArguments):
 
         def declared() -> list[Any]:
             return [self.values, self.gradients, self.masters, *(getattr(self, name, None) for name in kept)]
+
+        from mpitrain.parallel.undeclared_state import CustomAttributes, Holder
 
         holder = Holder(self, slice(0, len(self.masters)), names, declared)
         self.custom_attributes = attributes = CustomAttributes([holder], self.masters)

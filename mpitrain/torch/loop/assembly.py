@@ -31,8 +31,7 @@ from mpitrain.training.description.misplaced import EXCHANGING, check_placed, pu
 from mpitrain.training.description.options import Options
 from mpitrain.training.description.run import Description, Exchange
 from mpitrain.training.description.words import check_algorithm
-from mpitrain.training.trainer.ingredients import ranks_of
-from mpitrain.training.weights.survivors import shield
+from mpitrain.training.trainer.ingredients import ranks_of, shield
 from mpitrain.world import World
 
 FEW_FOR_STATISTICS = 4

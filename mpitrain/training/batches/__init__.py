@@ -10,7 +10,7 @@ import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
-from typing import Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from weakref import WeakMethod
 
 import numpy as np
@@ -42,10 +42,12 @@ from mpitrain.errors import UsageError
 from mpitrain.nn.predict import pixels_in, samples_at_once
 from mpitrain.nn.program_state import READING_AHEAD
 from mpitrain.ops.tape.traced import flattened
-from mpitrain.parallel.fixed_tree import Turns
 from mpitrain.parallel.mesh import OWN_SAMPLES, Mesh
-from mpitrain.parallel.space.reading import SlabSamples
 from mpitrain.world import World
+
+if TYPE_CHECKING:
+    from mpitrain.parallel.fixed_tree import Turns
+    from mpitrain.parallel.space.reading import SlabSamples
 
 HELD_OUT = -1
 """The stand-in for the epoch in the seed of held-out samples, which are the same in every evaluation."""
@@ -223,7 +225,7 @@ class Batches:
         self._put_back: dict[tuple[int, int], Batch] = {}
         self.waits: list[tuple[float, float]] = []  # for this step's data: from when to when
         self._held_out: list[Batch] = []
-        self.slab = SlabSamples.of(samples, self.mesh)
+        self.slab = slab_of(samples, self.mesh)
         self._source: Any = samples if self.slab is None else self.slab.samples
         readers = (
             getattr(self._source, name, None) for name in ("batch", "test_batch", "batch_of_epoch", "next_batch")
@@ -542,7 +544,7 @@ class PartBatches(Batches):
     the samples are prefetched only until a read first draws from a global generator.
     """
 
-    def __init__(self, *arguments: Any, turns: Turns, **options: Any):
+    def __init__(self, *arguments: Any, turns: "Turns", **options: Any):
         self.turns = turns
         options["microbatches"] = len(turns.own)
         super().__init__(*arguments, **options)
@@ -695,3 +697,12 @@ def name_of(samples: object) -> str:
 
 def _indices(part: range) -> np.ndarray:
     return np.asarray(part, dtype=np.intp)
+
+
+def slab_of(samples: Any, mesh: Mesh) -> "SlabSamples | None":
+    """Return this rank's slab of the samples; None without space ranks, or if they cannot be read in slabs."""
+    if mesh.sides["space"] == 1:
+        return None
+    from mpitrain.parallel.space.reading import SlabSamples
+
+    return SlabSamples.of(samples, mesh)

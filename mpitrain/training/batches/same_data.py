@@ -22,8 +22,7 @@ from mpitrain.nn.program_state import Generators, reachable
 from mpitrain.nn.state_encoding import generator_state
 from mpitrain.ops.tape.traced import flattened
 from mpitrain.parallel.mesh import INSIDE, Mesh
-from mpitrain.parallel.space.reading import SlabSamples
-from mpitrain.training.batches import HELD_OUT, name_of
+from mpitrain.training.batches import HELD_OUT, name_of, slab_of
 from mpitrain.training.description.options import OWN, Options
 from mpitrain.world import World
 
@@ -80,7 +79,7 @@ def known_by(world: World, samples: Any, mesh: Mesh | None, options: Options) ->
     If each replica has its own samples to train on, these are compared only within it.
     """
     sums, generators = [], _generators_of(samples)
-    slab = SlabSamples.of(samples, mesh) if mesh is not None and getattr(samples, "streamed", False) else None
+    slab = slab_of(samples, mesh) if mesh is not None and getattr(samples, "streamed", False) else None
     if samples.test_count:
         source = samples if slab is None else slab.samples
 

@@ -39,7 +39,6 @@ from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.strategies.hybrid import Hybrid, halves_of
 from mpitrain.parallel.strategies.maker import Maker
 from mpitrain.parallel.strategies.strategy import wide
-from mpitrain.parallel.survey import survey
 from mpitrain.training.description.options import Options
 from mpitrain.training.description.precision import PRECISIONS
 from mpitrain.training.description.run import Exchange
@@ -98,6 +97,8 @@ def activations_of(
     if not all(is_built_in(layer) for _, layer in descendants(network)):
         return found._replace(samples=0)
     itemsize = np.dtype(PRECISIONS[options.precision].dtype).itemsize
+    from mpitrain.parallel.survey import survey
+
     return found._replace(each=sum(layer.kept for layer in survey(network, sample, itemsize)))
 
 

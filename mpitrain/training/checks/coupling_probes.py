@@ -25,7 +25,6 @@ from mpitrain.nn.captured import has_own_method
 from mpitrain.nn.declaration import declaration_of
 from mpitrain.nn.hooks import hooked
 from mpitrain.nn.layer import Call, Layer
-from mpitrain.nn.layers.batch_norm import BatchNorm
 from mpitrain.nn.logits import DeferredLogits
 from mpitrain.nn.loss import Scored
 from mpitrain.nn.modules.module import Module
@@ -337,7 +336,7 @@ def _observed(own: Sequence[Layer], layers: Sequence[Layer]) -> Iterator[Results
         method(name, term)
         _note(results, ("term", name), term)
 
-    resting = [("", one) for one in layers if isinstance(one, BatchNorm) or _is_our_dropout(one)]
+    resting = [("", one) for one in layers if declaration_of(one).role == "batch_norm" or _is_our_dropout(one)]
     modules = [("", one) for one in own if isinstance(one, Module)]
     with hooked(resting, forward=rest), hooked(modules, add_loss=add_loss):
         yield results

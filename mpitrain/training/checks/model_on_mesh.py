@@ -10,7 +10,6 @@ from mpitrain.nn.container import leaves, subclasses_in
 from mpitrain.nn.cost import watching
 from mpitrain.nn.declaration import declaration_of, overridden_passes, says_positionwise
 from mpitrain.nn.layer import Layer
-from mpitrain.nn.layers.batch_norm import BatchNorm
 from mpitrain.parallel.mesh import REPLICAS, SIDES, Mesh
 from mpitrain.parallel.strategies.strategy import Strategy
 from mpitrain.training.description.network import Network
@@ -53,7 +52,8 @@ def batch_norms_checked(model: Layer, strategy: Strategy, mesh: Mesh, options: O
         if x.size == x.shape[-1]:
             paths.append(path)
 
-    with watching({path: layer for path, layer in leaves(model) if isinstance(layer, BatchNorm)}, note):
+    norms = {path: layer for path, layer in leaves(model) if declaration_of(layer).role == "batch_norm"}
+    with watching(norms, note):
         yield
     if path := first_text(mesh.world, next(iter(paths), "")):
         raise UsageError(

@@ -13,14 +13,13 @@ from mpitrain.engines.agreement import differs, first_rank, first_text, text_of
 from mpitrain.errors import UsageError
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.lifeline import tell
-from mpitrain.nn.container import descendants, joined
+from mpitrain.nn.container import descendants, has_custom_code, joined
 from mpitrain.nn.layer import Layer, is_plain
 from mpitrain.nn.program_state import reachable
 from mpitrain.ops.changes import checksum
 from mpitrain.ops.tape.traced import is_array
 from mpitrain.training.checks.hardware import MOST_BLAMED, ask_for_restart
 from mpitrain.training.checks.readings import is_same
-from mpitrain.training.checks.trial import Trial, code_of, first_reading, first_samples, has_custom_code, worlds_among
 from mpitrain.training.description.changes import changes, stored
 from mpitrain.training.weights.learner_state import LearnerState
 
@@ -88,6 +87,8 @@ def _compare_graphs(learner: LearnerState) -> None:
 
 
 def _compare_outputs(learner: LearnerState) -> None:
+    from mpitrain.training.checks.trial import Trial, first_reading
+
     world, trial = learner.world, Trial(learner)
     with trial.without_zeros():
         readings = trial.outputs(), trial.held_out()
@@ -128,6 +129,8 @@ def _suspect_hosts(learner: LearnerState, is_other: bool) -> None:
 def _compare_losses(learner: LearnerState) -> None:
     world, sides, loss = learner.world, learner.mesh.sides, learner.replica.objective
     has_parts = any(sides[side] > 1 for side in ("tensor", "sequence", "space", "expert"))
+    from mpitrain.training.checks.trial import Trial, code_of, first_reading, worlds_among
+
     if has_parts or first_rank(world, bool(worlds_among(reachable(*code_of(loss))))) is not None:
         return
     own = Trial(learner).loss()
@@ -150,6 +153,8 @@ def _constants_of(model: Layer) -> dict[str, int]:
 
 
 def _refuse_other_randomness(learner: LearnerState) -> None:
+    from mpitrain.training.checks.trial import Trial, first_samples
+
     trial, fault = Trial(learner), ""
     first = first_samples(learner.samples) if learner.world.rank == 0 else None
     if first_rank(learner.world, first is not None and (bool(first.generators) or not first.repeats)) is not None:

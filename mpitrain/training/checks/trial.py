@@ -26,18 +26,18 @@ import numpy as np
 from mpitrain.base.array import namespace
 from mpitrain.base.graph import Graph, arrays_of
 from mpitrain.base.process.global_generators import seeded
-from mpitrain.base.process.ownership import is_ours
 from mpitrain.data import Stream
 from mpitrain.data.samples.batch import Batch, as_batch, count_samples, unpacked_targets
 from mpitrain.engines.agreement import first_rank, first_text, text_of
 from mpitrain.errors import FAILURES, UsageError
 from mpitrain.models.function_loss import FunctionLoss
 from mpitrain.models.loss import Loss
-from mpitrain.nn.container import Wrapper, descendants
+from mpitrain.nn.container import Wrapper, has_custom_code
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.loss import Scored
+from mpitrain.nn.object_search import is_restorable
 from mpitrain.nn.predict import checked_inputs, rows_of, widened_copy
-from mpitrain.nn.program_state import Generators, ProgramState, is_restorable, reachable, wait_for_reading
+from mpitrain.nn.program_state import Generators, ProgramState, reachable, wait_for_reading
 from mpitrain.ops.indices import raise_bad_index
 from mpitrain.ops.product_precision import Products
 from mpitrain.ops.tape.traced import flattened, is_array, is_inexact, mapped
@@ -73,11 +73,6 @@ FIRST_RATES, OTHER_RATES = 48, 80
 
 IN_PLACE_OF_ZERO = 0.125
 """The value that replaces zero weights in a trial. Weights often start at zero, which would hide earlier layers."""
-
-
-def has_custom_code(model: Layer) -> bool:
-    """Return whether a model has a custom layer."""
-    return not all(is_ours(type(layer)) for _, layer in descendants(model))
 
 
 def code_of(loss: Loss) -> list[Any]:

@@ -141,7 +141,7 @@ class Config(Options):
         given = {name: getattr(self, name) for name in RECIPE_OPTIONS if getattr(self, name) is not None}
         if self.of_strategy.get("optimiser") != recipe.optimiser:  # else the model's values suit it better
             given = self.of_strategy | given
-        if self.optimiser in OPTIMISERS:
+        if self.optimiser is not None and self.optimiser in OPTIMISERS:
             given = dict(OPTIMISERS[self.optimiser]._recipe) | given
         if "batch" in given and "global_batch" not in given:
             given["global_batch"] = None  # so many samples a rank, in the place of the recipe's for all of them

@@ -11,6 +11,7 @@ from typing import Any, Literal
 
 from mpitrain.base.messages.log import logger
 from mpitrain.base.messages.spelling import as_flags
+from mpitrain.base.process.ownership import running_program
 from mpitrain.data.catalogue import notes_of
 from mpitrain.data.editions import EDITION
 from mpitrain.data.samples.protocols import DescribedSamples
@@ -36,8 +37,7 @@ from mpitrain.training.store.run_folder import RunFolder, cannot_write, tensorbo
 from mpitrain.training.trainer import Trainer
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.devices import on_device
-from mpitrain.training.trainer.ingredients import ranks_of
-from mpitrain.training.weights.survivors import shield
+from mpitrain.training.trainer.ingredients import ranks_of, shield
 from mpitrain.world import World
 
 EVALUATED_TOKENS = 1 << 20
@@ -67,6 +67,8 @@ def run_training(
     signals = signals or Signals()
     shield(world)  # until the strategy is known
     with ExitStack() as at_the_end:
+        # Strategies, algorithms and graphs may come from a user's file. No other code of a user runs here.
+        at_the_end.enter_context(running_program(".py" in config.toml()))
         world, device = at_the_end.enter_context(on_device(world, config.device))
         began = world.now()
         folder, key = None, ""

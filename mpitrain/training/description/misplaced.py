@@ -15,8 +15,7 @@ from mpitrain.collectives.catalogue import CATALOGUE, LIBRARY, full_name, listed
 from mpitrain.data.catalogue import NAMES
 from mpitrain.errors import UsageError
 from mpitrain.models import MODELS
-from mpitrain.parallel.compressors import COMPRESSORS
-from mpitrain.parallel.strategies.catalogue import STRATEGIES
+from mpitrain.parallel.strategies.catalogue import COMPRESSORS, STRATEGIES
 from mpitrain.training.description.options import OPTIONS, Options
 
 FrontEnd = Literal["command", "compare", "program", "torch"]

@@ -10,13 +10,12 @@ from typing import Any, NamedTuple
 from mpitrain.base.messages.secrets import without_secrets
 from mpitrain.base.process.assignments import constructor_parameters
 from mpitrain.base.scalars import native
-from mpitrain.nn.container import descendants, joined
+from mpitrain.nn.container import descendants, joined, leaves
+from mpitrain.nn.declaration import declaration_of
 from mpitrain.nn.layer import Layer, is_plain
-from mpitrain.nn.layers.attention import NORMS, Attention
-from mpitrain.nn.layers.batch_norm import BatchNorm
 from mpitrain.nn.modules.module import Module
+from mpitrain.nn.selection import mixtures, unevenly_frozen
 from mpitrain.nn.state_in_weights import CHANGING
-from mpitrain.parallel.expert import mixtures, unevenly_frozen
 from mpitrain.world import World
 
 
@@ -53,24 +52,28 @@ def describe_network(model: Layer, frozen: Collection[str] = ()) -> Network:
     layers = dict(descendants(model))
     modules = [type(layer) for layer in layers.values() if isinstance(layer, Module)]
     held = [value for layer in layers.values() if isinstance(layer, Module) for value in vars(layer).values()]
+    norms: list[Any] = [layer for _, layer in leaves(model) if declaration_of(layer).role == "batch_norm"]
     return Network(
         {path: _describe_layer(layer) for path, layer in layers.items()},
         experts=max((layer.experts for layer in mixtures(model).values()), default=0),
-        sums_statistics=any(isinstance(layer, BatchNorm) and layer._sums_over_ranks for layer in layers.values()),
+        sums_statistics=any(norm._sums_over_ranks for norm in norms),
         dynamic=next((kind.__name__ for kind in modules if native(getattr(kind, "static", 0)) is not True), ""),
         ranks=max((value.size for value in held if isinstance(value, World)), default=0),
         unevenly_frozen=unevenly_frozen(model, frozen),
     )
 
 
-def _describe_layer(layer: Layer) -> Component:
+def _describe_layer(layer: Any) -> Component:
     settings = settings_of(layer)
-    if isinstance(layer, Attention):
+    role = "" if layer.children() else declaration_of(layer).role
+    if role == "attention":
         settings.setdefault("rotary", repr(layer.rotary))
+        from mpitrain.nn.layers.attention import NORMS
+
         if (norm := layer.parts.get(NORMS[0])) is not None:
             settings["norm"] = type(norm).__name__
             settings |= {joined("norm", name): value for name, value in settings_of(norm).items()}
-    if isinstance(layer, BatchNorm) and layer._began_local:  # the next resume knows such a run by this gap, too
+    if role == "batch_norm" and layer._began_local:  # the next resume knows such a run by this gap, too
         settings.pop("local", None)
     if not layer.children():
         shapes = {one.name: one.shape for one in native((*layer.parameters(), *layer.buffers()))}

@@ -20,7 +20,6 @@ from mpitrain.errors import UsageError
 from mpitrain.models import MODELS, Recipe
 from mpitrain.models.loss import REGRESSION_LOSSES
 from mpitrain.models.recipe import SIZES
-from mpitrain.nn.layers.batch_norm import NORMALISATIONS
 from mpitrain.ops.product_precision import INTERCHANGEABLE
 from mpitrain.optim import OPTIMISERS
 from mpitrain.optim import SCHEDULES as RATES
@@ -329,7 +328,7 @@ class Options(DataOptions, Subject):
         NETWORK,
         None,
         "Normalise over the samples of all ranks (sync), or of each alone (local) (resnet20, resnet56, wav, unet).",
-        choices=NORMALISATIONS,
+        choices=("sync", "local"),
     )
     data_dir: Path | None = option(
         DATA, None, "Folder or file to read, if --data is a name such as mnist.", UTF8, resume=LOCAL

@@ -20,7 +20,6 @@ from mpitrain.training.description.changes import learners_of, stored
 from mpitrain.training.description.options import Options, every
 from mpitrain.training.description.rules import check_ranges
 from mpitrain.training.loop.callbacks import Callback
-from mpitrain.training.loop.edits import ProgramTrials
 from mpitrain.training.loop.float_errors import users_errors_only
 from mpitrain.training.loop.run import Run
 from mpitrain.training.loop.signals import Interrupted as Interrupted
@@ -35,7 +34,6 @@ from mpitrain.training.loop.start import (
     stored_summary,
 )
 from mpitrain.training.loop.steps import Periods, TrainingLoop
-from mpitrain.training.loop.unnamed import UnnamedRun
 from mpitrain.training.store.experiment import options_of_program
 from mpitrain.training.store.run_folder import RunFolder, tensorboard_writer
 from mpitrain.training.trainer.base import BaseTrainer
@@ -182,6 +180,9 @@ def _open(
     """Open the folder `path`, or one for a training that has none. The command has opened its own. Collective."""
     if isinstance(path, OpenFolder):
         return path
+    from mpitrain.training.loop.edits import ProgramTrials
+    from mpitrain.training.loop.unnamed import UnnamedRun
+
     trials = ProgramTrials(trainer, not all(is_ours(type(one)) for one in callbacks))
     if path is None:
         folder = UnnamedRun(trainer, trials, model, start, settings, callbacks).open()

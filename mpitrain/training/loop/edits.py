@@ -17,11 +17,12 @@ from mpitrain.data import Stream
 from mpitrain.data.samples.adapters import DatasetSamples
 from mpitrain.engines.agreement import first_rank, from_rank_0, text_of
 from mpitrain.errors import UsageError
+from mpitrain.nn.container import has_custom_code
 from mpitrain.nn.program_state import Generators, reachable, wait_for_reading
 from mpitrain.ops.changes import checksum
 from mpitrain.training.checks.diagnosis import squared_norm
 from mpitrain.training.checks.readings import HALF_ROUNDING, Reading, is_rough, is_same
-from mpitrain.training.checks.trial import Trial, apart_from_programs, code_of, first_reading, has_custom_code
+from mpitrain.training.checks.trial import Trial, apart_from_programs, code_of, first_reading
 from mpitrain.training.scoring.evaluation import LARGE
 from mpitrain.training.store.summary_file import without_added
 from mpitrain.training.trainer.base import BaseTrainer, StepDone

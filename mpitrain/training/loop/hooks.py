@@ -16,13 +16,13 @@ from typing import Any
 import numpy as np
 
 from mpitrain.base.messages.log import logger
+from mpitrain.base.process.assignments import names_in
 from mpitrain.base.process.ownership import is_ours
 from mpitrain.engines.agreement import first_rank, first_text, text_of
 from mpitrain.errors import UsageError
 from mpitrain.nn.layer import described
 from mpitrain.nn.state_encoding import digest_of
 from mpitrain.training.loop.callbacks import Callback
-from mpitrain.training.loop.stream_state import names_in
 from mpitrain.training.store.checkpoint import CALLBACKS
 from mpitrain.training.store.metric_fields import YIELDING, is_built_in
 from mpitrain.world import World

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from mpitrain.base.files import read_json
 from mpitrain.base.messages.log import logger
@@ -30,7 +30,6 @@ from mpitrain.training.batches.held_out import holds_out_others, refuse_trained_
 from mpitrain.training.batches.same_data import data_differ
 from mpitrain.training.description.changes import Change, changes, stored
 from mpitrain.training.description.options import Options
-from mpitrain.training.loop.edits import ProgramTrials
 from mpitrain.training.loop.notebook import is_in_notebook
 from mpitrain.training.loop.signals import PROCESS, Signals
 from mpitrain.training.store.checkpoint import Checkpoint, Weights, newest, newest_in, run_notes
@@ -43,6 +42,9 @@ from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.cleanup import close_when_unused
 from mpitrain.training.trainer.state import load_saved
 from mpitrain.world import World
+
+if TYPE_CHECKING:
+    from mpitrain.training.loop.edits import ProgramTrials
 
 UNNAMED_NETWORK = "as modelled"
 """Stands for the interconnect of a program's virtual ranks, which no file need describe."""
@@ -65,7 +67,7 @@ class OpenFolder:
     network: str | None = None
     new_data: bool = False  # they have changed since the checkpoint
     experiment: Experiment = field(default_factory=Experiment)  # only rank 0's has what is stored
-    trials: ProgramTrials | None = None
+    trials: "ProgramTrials | None" = None
     split: dict[str, Any] = field(default_factory=dict)  # see `held_out.split_of`
 
     @property

@@ -14,6 +14,7 @@ from inspect import getattr_static
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
+from mpitrain.base.process.assignments import names_in
 from mpitrain.base.process.ownership import Owner, is_ours, owner_of, package_of
 from mpitrain.engines.agreement import first_rank
 from mpitrain.nn.state_encoding import (
@@ -92,11 +93,6 @@ class Members(MutableMapping[str, Any]):
 
     def __len__(self) -> int:
         return sum(1 for _ in self)
-
-
-def names_in(code: CodeType) -> set[str]:
-    """Return the names of the globals and attributes that some code uses, also in the functions that it defines."""
-    return set(code.co_names).union(*(names_in(one) for one in code.co_consts if isinstance(one, CodeType)))
 
 
 def watches_of(

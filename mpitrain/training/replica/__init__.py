@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from operator import is_
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -48,10 +48,10 @@ from mpitrain.parallel.frozen import FrozenWeights
 from mpitrain.parallel.mesh import Mesh
 from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.pipeline import Microbatch
-from mpitrain.parallel.sequence import RingAttention, flops_beside_ring, pieces_of
-from mpitrain.parallel.space.reading import SlabSamples
-from mpitrain.parallel.tensor import VocabParallelHead
 from mpitrain.training.replica.terms import Terms
+
+if TYPE_CHECKING:
+    from mpitrain.parallel.space.reading import SlabSamples
 
 
 class LayerBinding(NamedTuple):
@@ -105,6 +105,8 @@ def own_part(inputs: Inputs, mesh: Mesh, first: bool = False) -> Any:
     size = mesh.sides["sequence"]
     if size == 1 or (length := _length(inputs)) is None:
         return inputs
+    from mpitrain.parallel.sequence import pieces_of
+
     return Positions(length, pieces_of(0 if first else mesh.at["sequence"], size, length)).take(inputs)
 
 
@@ -195,7 +197,7 @@ class Replica:
 
     counted_length = 0  # of the padded sample on which it has counted its operations; 0 for none
     skips_unused = False  # see `skip_unused`
-    slab: SlabSamples | None = None  # if batches have only this rank's slab of each field
+    slab: "SlabSamples | None" = None  # if batches have only this rank's slab of each field
 
     def __init__(self, partition: ModelPartition, task: Task, values: Array, device: Device, frozen: FrozenWeights):
         self.partition, self.model, self.layout = partition, partition.model, partition.layout
@@ -265,7 +267,11 @@ class Replica:
 
     def _cost(self, part: Layer, x: Any) -> Cost:
         """Pass a sample through a part of the stage, and count its operations. Collective."""
-        return cost(part, x, self.partition.group.size, None if self.partition.ring is None else flops_beside_ring)
+        if self.partition.ring is not None:
+            from mpitrain.parallel.sequence import flops_beside_ring
+
+            return cost(part, x, self.partition.group.size, flops_beside_ring)
+        return cost(part, x, self.partition.group.size)
 
     def prepare_parts(self) -> None:
         """Adapt the parts of the stage to this replica, once all wrappers are in place. By default, do nothing."""
@@ -516,7 +522,7 @@ class Replica:
 
         `computed` is called with the operations of ring attention. Without sequence ranks, nothing is read or split.
         """
-        if (ring := self.partition.ring) is None:
+        if self.partition.ring is None:
             return None, read
         batch = read()
         length, counted = _length(batch.inputs), batch.target_mask
@@ -526,7 +532,7 @@ class Replica:
                 f"position, as in a language model; use a mesh without sequence",
                 agreed=True,
             )
-        positions = RingAttention(ring, length, computed, self.partition.stage.wait)
+        positions = self.partition.ring_attention(length, computed, self.partition.stage.wait)
         if counted is not None and counted.ndim == 1:
             counted = np.repeat(counted[:, np.newaxis], length, axis=1)
         inputs, mask, counted = positions.take((batch.inputs, batch.mask, counted))
@@ -585,7 +591,7 @@ class Replica:
             last.layers[name],
             whole.layers[name].outputs,
             whole.layers[caps[0]] if caps else None,
-            group_counts if isinstance(self.model.children()[name], VocabParallelHead) else None,
+            group_counts if getattr(self.model.children()[name], "_splits_vocabulary", False) else None,
             stage.lowest < stage.last or any(last.layers[one].is_trainable() for one in before),
         )
         return with_layers(last, last.layers | {name: head} | {cap: Identity() for cap in caps})

@@ -26,11 +26,11 @@ from mpitrain.nn.layer import Call
 from mpitrain.nn.logits import DeferredLogits
 from mpitrain.nn.loss import Scored
 from mpitrain.nn.predict import pixels_in, samples_at_once, widened_copy
+from mpitrain.nn.selection import mixtures
 from mpitrain.ops.cast import wide_type
 from mpitrain.ops.indices import raise_bad_index
 from mpitrain.ops.product_precision import Products, enough_samples
 from mpitrain.ops.tape.traced import flattened, mapped
-from mpitrain.parallel.expert import mixtures
 from mpitrain.parallel.mesh import INSIDE, OWN_SAMPLES
 from mpitrain.parallel.pipeline import Microbatch
 from mpitrain.training.batches import Dealing, PartBatches, sum_of_parts

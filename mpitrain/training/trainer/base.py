@@ -5,7 +5,7 @@ import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
-from functools import cached_property, partial
+from functools import cached_property
 from itertools import chain
 from typing import TYPE_CHECKING, Any, NamedTuple, Self, cast
 
@@ -21,7 +21,6 @@ from mpitrain.ops.product_precision import Products
 from mpitrain.parallel.strategies.strategy import NOTHING, Exchanged
 from mpitrain.training.batches.same_data import known_by
 from mpitrain.training.checks.same_model import compare_rates
-from mpitrain.training.checks.same_outputs import take_outputs
 from mpitrain.training.description.options import OWN
 from mpitrain.training.description.run import Description
 from mpitrain.training.scoring.evaluation import Evaluation
@@ -395,7 +394,7 @@ class BaseTrainer(FixedArguments, ABC):
     def attribute_weights(self, all_come: bool = False) -> dict[str, np.ndarray]:
         """Return those of the `weights` that hold the attributes of custom layers, in new memory. Collective."""
         learners = self.bound_learners.values()
-        found = (one.attributes.weights(one.shapes, partial(take_outputs, one), all_come) for one in learners)
+        found = (one.attributes.weights(one.shapes, one.take_outputs, all_come) for one in learners)
         return {name: array.copy() for arrays in found for name, array in arrays.items()}
 
     def _weight_blocks(self, but: Collection[str] = (), to_all: bool = True) -> Blocks:

@@ -25,15 +25,14 @@ from mpitrain.training.description.words import OF_THE_EXCHANGE
 from mpitrain.training.trainer.assembly import assemble, task_for
 from mpitrain.training.trainer.cleanup import Resources
 from mpitrain.training.trainer.executor import Executor
-from mpitrain.training.trainer.ingredients import Ingredients
+from mpitrain.training.trainer.ingredients import Ingredients, shield
 from mpitrain.training.trainer.passes import Passes
 from mpitrain.training.trainer.replayed_steps import ReplayedSteps
-from mpitrain.training.trainer.unused import UnusedParameters
+from mpitrain.training.weights.exported_state import Change, Outputs
 from mpitrain.training.weights.initial import start_of
 from mpitrain.training.weights.layer_state import LayerAttributes
 from mpitrain.training.weights.learner_state import LearnerState
 from mpitrain.training.weights.start import Start
-from mpitrain.training.weights.survivors import survivors_of
 from mpitrain.world import World
 
 
@@ -57,6 +56,8 @@ class BoundLearner(LearnerState):
         self.traffic = Traffic()
         self.attributes = LayerAttributes(given.model)
         self.split_at_start: Mapping[str, Any] = {}  # of the run that has trained the first weights
+        if self.attributes.has_layers:  # for `take_outputs`: by the first checkpoint, the installation may have changed
+            import mpitrain.training.checks.same_outputs  # noqa: F401
         self._set_up(run, given)
 
     def _set_up(self, run: Description, given: Ingredients) -> None:
@@ -82,12 +83,26 @@ class BoundLearner(LearnerState):
         self.squares_at_start = squared_norm(self.strategy.masters)
         self.first_loss = math.nan
         self._has_updated = False  # in this process
-        self.unused = UnusedParameters(self.passes, self.model, self.frozen) if self.replica.terms.has_modules else None
+        self.unused = None
+        if self.replica.terms.has_modules:
+            from mpitrain.training.trainer.unused import UnusedParameters
+
+            self.unused = UnusedParameters(self.passes, self.model, self.frozen)
         self.take(parts.samples, parts.shown)
         self.strategy.between_replicas.watch_attributes()
         self.hold_copies_together(every=False)
         check_one_model(self)
-        self.survivors = survivors_of(self.mesh, self.replica, self.strategy, run.own_step)
+        self.survivors = None
+        if (job := shield(self.mesh.world)) is not None:
+            from mpitrain.training.weights.survivors import survivors_of
+
+            self.survivors = survivors_of(job, self.mesh, self.replica, self.strategy, run.own_step)
+
+    def take_outputs(self, world: World, change: Change) -> Outputs | None:
+        """Take the model's outputs after a change of its custom layers' attributes; None if no trial can run."""
+        from mpitrain.training.checks.same_outputs import take_outputs
+
+        return take_outputs(self, world, change)
 
     def replace(self, start: Start, frozen: frozenset[str]) -> None:
         """Free the learner's parts, and make them for its network as it is now, with these `frozen` parameters."""

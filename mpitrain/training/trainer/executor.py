@@ -15,12 +15,14 @@ No executor knows the trainer. A strategy declares what it offers them.
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from mpitrain.parallel.strategies.strategy import Exchanged
 from mpitrain.training.batches import Batches, Totals
 from mpitrain.training.trainer.passes import Passes, wait_for_passes
-from mpitrain.training.trainer.unused import UnusedParameters
+
+if TYPE_CHECKING:
+    from mpitrain.training.trainer.unused import UnusedParameters
 
 
 class Results(NamedTuple):
@@ -66,7 +68,7 @@ class Executor:
     asks_rate_first = False  # else only after the passes: it may use their loss, as Polyak's step size does
     sees_all_changes = False  # `takes` notices whatever a program changes between two steps
 
-    def __init__(self, passes: Passes, batches: Batches, unused: UnusedParameters | None):
+    def __init__(self, passes: Passes, batches: Batches, unused: "UnusedParameters | None"):
         self.passes = passes
         self.batches = batches
         self.strategy = passes.strategy

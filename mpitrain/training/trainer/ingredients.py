@@ -1,7 +1,7 @@
 """The objects of which a trainer is made, beside the plain values of its description."""
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mpitrain.device import Device
 from mpitrain.models.task import Task
@@ -16,6 +16,9 @@ from mpitrain.training.description.run import (
 from mpitrain.training.weights.initial import Initial
 from mpitrain.training.weights.start import Start
 from mpitrain.world import World
+
+if TYPE_CHECKING:
+    from mpitrain.engines.virtual.job import Job
 
 
 class Ingredients(NamedTuple):
@@ -46,3 +49,11 @@ class Ingredients(NamedTuple):
 def ranks_of(world: World) -> Ranks:
     """Return what the rules must know of a world."""
     return Ranks(world.size, several_nodes=world.node_size < world.size)
+
+
+def shield(world: World, stops: str = "") -> "Job | None":
+    """Call `Job.shield` and return the job, if the world has virtual ranks with faults; else return None."""
+    job = getattr(getattr(world, "host", world), "faulty_job", None)
+    if job is not None:
+        job.shield(stops)
+    return job

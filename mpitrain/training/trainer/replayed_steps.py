@@ -7,7 +7,7 @@ again. Each rank decides that alone: both ways make the same collectives.
 """
 
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -20,7 +20,9 @@ from mpitrain.training.replica import Replica
 from mpitrain.training.trainer.executor import Executor, Step
 from mpitrain.training.trainer.passes import Passes
 from mpitrain.training.trainer.replay import Kept, forms_of
-from mpitrain.training.trainer.unused import UnusedParameters
+
+if TYPE_CHECKING:
+    from mpitrain.training.trainer.unused import UnusedParameters
 
 
 class ReplayedSteps(Executor):
@@ -29,7 +31,7 @@ class ReplayedSteps(Executor):
     If the layers `compute_with_masters`, the guard of the records sees all that the watch of writes looks for.
     """
 
-    def __init__(self, passes: Passes, batches: Batches, unused: UnusedParameters | None, compute_with_masters: bool):
+    def __init__(self, passes: Passes, batches: Batches, unused: "UnusedParameters | None", compute_with_masters: bool):
         super().__init__(passes, batches, unused)
         assert passes.replay is not None
         self._replay = passes.replay

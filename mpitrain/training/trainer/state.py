@@ -2,7 +2,6 @@
 
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
-from functools import partial
 from typing import Any
 
 import numpy as np
@@ -11,7 +10,6 @@ from mpitrain.base.array import to_host
 from mpitrain.base.messages.spelling import named
 from mpitrain.errors import UsageError
 from mpitrain.nn.marks import copy_marks, take_marks
-from mpitrain.training.checks.same_outputs import take_outputs
 from mpitrain.training.store.checkpoint import (
     EVALUATED,
     FROZEN,
@@ -36,7 +34,7 @@ def state_of(trainer: BaseTrainer) -> dict[str, Any]:
         if (shares := (between := trainer.strategy.between_replicas).weights_of_replicas) is not None:
             state |= {STATISTICS_WEIGHTS: shares} | ({MODEL_WEIGHTS: shares} if between.weighs == "exchange" else {})
     for name, one in trainer.bound_learners.items():
-        own = one.attributes.state(one.shapes, partial(take_outputs, one))
+        own = one.attributes.state(one.shapes, one.take_outputs)
         own = state_of_learner(one, trainer._statistics_differ_in(one)) | own
         state |= {f"{key}/of {name}" if name and "/" not in key else key: array for key, array in own.items()}
     if type(trainer).consensus is not BaseTrainer.consensus:

@@ -1,16 +1,20 @@
 """Find the parameters that no backward of a step has reached, on any rank. Only modules can have such."""
 
 from collections import defaultdict
+from typing import TYPE_CHECKING
 
 import numpy as np
 
 from mpitrain.nn.container import descendants, joined, owners_of
 from mpitrain.nn.layer import Layer
-from mpitrain.nn.layers.experts import MixtureOfExperts
 from mpitrain.nn.modules.module_backward import REACHED
 from mpitrain.nn.modules.outline import own_parameters
+from mpitrain.nn.selection import mixtures
 from mpitrain.parallel.mesh import INSIDE
 from mpitrain.training.trainer.passes import Passes
+
+if TYPE_CHECKING:
+    from mpitrain.nn.layers.experts import MixtureOfExperts
 
 
 class UnusedParameters:
@@ -30,13 +34,12 @@ class UnusedParameters:
             for name in (joined(layer.path, own) for own in own_parameters(layer)):
                 self._users[owners.get(name, name)].add(name)
         self._held = set(replica.layout.parameters)
-        for _, layer in descendants(replica.model):
-            if isinstance(layer, MixtureOfExperts):
-                self._count_all_experts(layer)
+        for mixture in mixtures(replica.model).values():
+            self._count_all_experts(mixture)
         self._missed: set[str] = set()
         self._reached = self._reached_here()
 
-    def _count_all_experts(self, layer: MixtureOfExperts) -> None:
+    def _count_all_experts(self, layer: "MixtureOfExperts") -> None:
         """Let a backward that reaches a mixture here reach the experts of other ranks, too, as it does on one rank.
 
         The rank of an expert cannot tell that itself if it has no samples.

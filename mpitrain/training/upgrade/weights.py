@@ -11,13 +11,12 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain import models, nn
 from mpitrain.base.files.tensor_files import map_safetensors
 from mpitrain.base.process.ownership import is_ours
 from mpitrain.nn.container import joined
 from mpitrain.nn.layer import Layer
-from mpitrain.nn.layers.embedding import LearnedPositions
 from mpitrain.nn.layers.lora import shared_adapters
-from mpitrain.nn.layers.recurrent import Recurrent
 from mpitrain.nn.marks import ALL_COUNT_PADDING, COUNTS_PADDING, MARK, UNKNOWN_RULE, has_new_rule, is_mark
 from mpitrain.training.store.export_metadata import RUN_FORMAT, exported_schema
 
@@ -62,13 +61,18 @@ def _may_have_changed(learner: Mapping[str, Any], are_states_marked: bool) -> bo
     if "network" not in learner:
         return True
     import_module("mpitrain.models.published.model")  # so that its layers are known as ours
+    for package in (nn, models):
+        for name in package.__all__:
+            getattr(package, name)  # likewise
     ours = {kind.__name__: kind for kind in _classes_from(Layer) if is_ours(kind)}
     layers = [(ours.get(one["kind"]), "layers" in one.get("settings", {})) for one in learner["network"].values()]
     if any(kind is None and not is_container for kind, is_container in layers):
         return True  # it may derive from any of ours
     kinds = {kind or object for kind, _ in layers}
     if any(getattr(kind, "_is_of_published_family", False) for kind in kinds):
-        kinds.discard(LearnedPositions)  # those of a pretrained model still count the padding
+        kinds.discard(nn.LearnedPositions)  # those of a pretrained model still count the padding
+    from mpitrain.nn.layers.recurrent import Recurrent
+
     return has_new_rule({kind for kind in kinds if not (are_states_marked and issubclass(kind, Recurrent))})
 
 

@@ -6,17 +6,19 @@ attributes.first, attributes.each        all other changed attributes (store/ran
 
 import json
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, unquote
 
 from mpitrain.base.array import Array, namespace
 from mpitrain.engines.agreement import agreed, different_texts
 from mpitrain.nn.state_encoding import Encoded
 from mpitrain.parallel.mesh import SIDES
-from mpitrain.parallel.undeclared_state import CustomAttributes
 from mpitrain.training.store.rank_states import read_by_rank, stored_by_rank
 from mpitrain.training.store.saved_state import SavedState
 from mpitrain.training.weights.learner_state import LearnerState
+
+if TYPE_CHECKING:
+    from mpitrain.parallel.undeclared_state import CustomAttributes
 
 ATTRIBUTES = "attributes"
 """The prefix of the checkpoint keys for the attributes of a custom optimiser or strategy."""
@@ -25,7 +27,7 @@ LAYOUT = "layout"
 """The name of the entry that stores `_division`, and the number of attribute holders in each custom object."""
 
 
-def _kept_by(learner: LearnerState) -> list[CustomAttributes]:
+def _kept_by(learner: LearnerState) -> "list[CustomAttributes]":
     return [one for one in (learner.update.attributes, learner.strategy.between_replicas.custom_attributes) if one]
 
 

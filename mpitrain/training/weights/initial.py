@@ -28,7 +28,6 @@ from mpitrain.training.store.export_metadata import exported_schema
 from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.training.store.torch_state import refuse_torch
 from mpitrain.training.upgrade.weights import with_marks, with_marks_of_export, with_own_adapters
-from mpitrain.training.weights.matching import Matching, check_needs_no_matching
 from mpitrain.training.weights.start import Start, schema_of_weights, weights_of
 from mpitrain.world import World
 
@@ -127,13 +126,16 @@ def _own_start(
     weights = with_own_adapters(model, completed(model, weights, where))
     drawn = _drawn(model, reinitialise)
     start = Start(Without(weights, drawn) if drawn else weights, samples)
-    if before is not None and start.weights and layout.parameters and not matches:
-        check_needs_no_matching(model, start.weights, before, samples)
-    elif before is not None and start.weights and layout.parameters:
-        matched = Matching(model, start.weights, before, samples)
-        drawn |= matched.drawn
-        weights = Without({**weights, **matched.changed}, drawn)
-        start = Start(weights, matched.samples, matched.notes, matched.warnings)
+    if before is not None and start.weights and layout.parameters:
+        from mpitrain.training.weights.matching import Matching, check_needs_no_matching
+
+        if matches:
+            matched = Matching(model, start.weights, before, samples)
+            drawn |= matched.drawn
+            weights = Without({**weights, **matched.changed}, drawn)
+            start = Start(weights, matched.samples, matched.notes, matched.warnings)
+        else:
+            check_needs_no_matching(model, start.weights, before, samples)
     if initial is None:
         return _with_note(model, start)
     kept = layout.only(layout.parameters.keys() - drawn)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 
@@ -29,9 +29,11 @@ from mpitrain.training.batches import Batches
 from mpitrain.training.description.run import Description
 from mpitrain.training.replica import Replica
 from mpitrain.training.weights.layer_state import LayerAttributes
-from mpitrain.training.weights.survivors import Survivors
 from mpitrain.training.weights.write_watch import WriteWatch, adopt_values
 from mpitrain.world import World
+
+if TYPE_CHECKING:
+    from mpitrain.training.weights.survivors import Survivors
 
 Blocks = Iterator[tuple[str, np.ndarray]]
 """An iterator of (array name, flat host block of a few megabytes). Each block is valid only until the next."""
@@ -87,7 +89,7 @@ class LearnerState:
     largest_at_start: float
     squares_at_start: float
     first_loss: float
-    survivors: Survivors | None
+    survivors: "Survivors | None"
 
     def _hold(self, run: Description, model: Layer, mesh: Mesh, replica: Replica, strategy: Strategy) -> None:
         """Store the components built for `run`. `model` is the whole model; `replica` holds this rank's part."""

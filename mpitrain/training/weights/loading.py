@@ -12,9 +12,9 @@ from mpitrain.base.messages.log import logger
 from mpitrain.engines.agreement import TREE, agreed, first_rank, text_of
 from mpitrain.errors import UsageError
 from mpitrain.nn.boxes import read_part
-from mpitrain.parallel.compressors import COMPRESSORS
 from mpitrain.parallel.frozen import Types, frozen_types
 from mpitrain.parallel.pieces import LazyArray, Mean, Shard, pieces, portion_of
+from mpitrain.parallel.strategies.catalogue import COMPRESSORS
 from mpitrain.parallel.strategies.sharded import own_piece
 from mpitrain.training.store.checkpoint import (
     FROZEN,

@@ -23,7 +23,6 @@ from mpitrain.ops.changes import checksum
 from mpitrain.ops.tape.traced import is_array
 from mpitrain.parallel.frozen import FrozenWeights
 from mpitrain.parallel.pieces import pieces
-from mpitrain.parallel.strategies.own_models import OwnModels
 from mpitrain.parallel.strategies.strategy import Strategy
 
 CONSTANT = "the frozen weights of this model are constant: for other values, make a new trainer"
@@ -52,7 +51,7 @@ class Masters:
         between = strategy.between_replicas
         self._vector, self._is_sharded = strategy.masters, strategy.part is not None
         self._outer_copy = None if between is strategy else between.copy
-        self._mass = between.push_sum_weight if isinstance(between, OwnModels) else None  # layers read masters / mass
+        self._mass = getattr(between, "push_sum_weight", None)  # layers read masters / mass
         self._values = layout.named(strategy.values) if is_array(strategy.values) else {}
         self._shapes = layout.shapes | frozen.layout.shapes
         self._loans: dict[str, Loan] = {}

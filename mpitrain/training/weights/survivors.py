@@ -38,18 +38,10 @@ NOTICE = 8
 """The number of steps from the detection that a crash or a cut has begun or ended, until all ranks act on it."""
 
 
-def shield(world: World, stops: str = "") -> "Job | None":
-    """Call `Job.shield` and return the job, if the world has virtual ranks with faults; else return None."""
-    job = getattr(getattr(world, "host", world), "faulty_job", None)
-    if job is not None:
-        job.shield(stops)
-    return job
-
-
-def survivors_of(mesh: Mesh, replica: Replica, strategy: Strategy, has_own_step: bool) -> "Survivors | None":
-    """Return a learner's `Survivors`; None if there are no faults, or if the faults will end the training."""
-    if (job := shield(mesh.world)) is None:
-        return None
+def survivors_of(
+    job: "Job", mesh: Mesh, replica: Replica, strategy: Strategy, has_own_step: bool
+) -> "Survivors | None":
+    """Return a learner's `Survivors`; None if the faults of the `job` will end the training."""
     if stops := _why_it_stops(job, mesh, strategy.between_replicas, has_own_step):
         job.shield(stops)
         return None

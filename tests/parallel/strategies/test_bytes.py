@@ -11,8 +11,7 @@ from mpitrain.collectives.catalogue import CATALOGUE
 from mpitrain.data import Features, load
 from mpitrain.engines.call import Call
 from mpitrain.parallel import OwnModels
-from mpitrain.parallel.compressors import COMPRESSORS
-from mpitrain.parallel.strategies.catalogue import COMPRESSED, STRATEGIES
+from mpitrain.parallel.strategies.catalogue import COMPRESSED, COMPRESSORS, STRATEGIES
 from mpitrain.parallel.traffic import Traffic, _bytes_of, count_bytes
 from mpitrain.training.command.build import build
 from mpitrain.training.command.config import Config

@@ -5,8 +5,7 @@ from dataclasses import replace
 import pytest
 
 from mpitrain import virtual
-from mpitrain.parallel.compressors import COMPRESSORS
-from mpitrain.parallel.strategies.catalogue import COMPRESSED, STRATEGIES
+from mpitrain.parallel.strategies.catalogue import COMPRESSED, COMPRESSORS, STRATEGIES
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.train import run_training
 

@@ -14,9 +14,10 @@ import numpy as np
 
 from mpitrain.base.array import namespace, to_host
 from mpitrain.engines.agreement import text_of
+from mpitrain.nn.container import has_custom_code
 from mpitrain.ops.changes import checksum
 from mpitrain.training.checks.readings import is_same
-from mpitrain.training.checks.trial import PERIOD, Trial, first_reading, form_of_packed, has_custom_code
+from mpitrain.training.checks.trial import PERIOD, Trial, first_reading, form_of_packed
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.bound_learner import BoundLearner
 
