@@ -158,5 +158,5 @@ def test_the_default_command_takes_the_path_of_the_manual_and_loads_nothing_opti
     assert calls == [line.split()[:2] for line in listed.splitlines()[1:]]
     assert len(calls) <= 28
     assert [name for name in loaded if f"{name}.".startswith(tuple(f"mpitrain.{one}." for one in OPTIONAL))] == []
-    assert len(loaded) <= 495
+    assert len(loaded) <= 494
     assert late == []  # the installation may change while a run trains

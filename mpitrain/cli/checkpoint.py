@@ -14,8 +14,8 @@ from mpitrain.base.messages.escaping import one_line
 from mpitrain.base.messages.log import logger
 from mpitrain.base.messages.sizes import format_size
 from mpitrain.cli.runs import newest_run
-from mpitrain.data.readers.tables.features import feature_names
 from mpitrain.data.samples.scaling import Scaling
+from mpitrain.data.samples.schema import feature_names
 from mpitrain.data.wording import listed
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError

@@ -15,7 +15,6 @@ import numpy as np
 from mpitrain.base.array import Array
 from mpitrain.data.samples.batch import Batch, counted_targets
 from mpitrain.data.samples.forecast import Forecast
-from mpitrain.data.samples.schema import Schema
 from mpitrain.data.wording import listed
 from mpitrain.errors import UsageError
 from mpitrain.models.task import Metric, Task
@@ -35,11 +34,6 @@ LEAST_CHANGES = {"bf16": 2.0**-7, "fp16": 2.0**-10}
 
 FIRST_GAIN = 0.1
 """Where the runs of 0.5.0 began to learn that factor, as a share of the variable's deviation."""
-
-
-def rollout_of(schema: Schema | None) -> int:
-    """Return how many times a network runs on each sample of data with this schema."""
-    return 1 if schema is None or schema.forecast is None else schema.forecast.rollout
 
 
 def next_inputs(forecast: Forecast, inputs: Array, output: Array, forcings: Array | None = None) -> Array:

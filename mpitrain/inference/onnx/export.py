@@ -14,11 +14,11 @@ from mpitrain.base.files.output_checks import check_outputs, mapped_files
 from mpitrain.base.graph import Graph
 from mpitrain.base.messages.sizes import format_size
 from mpitrain.data.loading.extras import library
-from mpitrain.data.readers.tables.features import feature_names
 from mpitrain.data.samples.forecast import Forecast
 from mpitrain.data.samples.normalise import HUGE, Statistics
 from mpitrain.data.samples.protocols import Form
 from mpitrain.data.samples.scaling import Scaling
+from mpitrain.data.samples.schema import feature_names
 from mpitrain.errors import UsageError
 from mpitrain.inference.onnx import functions as functions  # which fills the table
 from mpitrain.inference.onnx.array import Recorded, value_of

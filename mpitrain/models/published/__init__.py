@@ -15,15 +15,3 @@ nn/layout.py asks those arrays for the slices that a rank holds, as it asks a ch
 Meshes, strategies and devices know nothing of families. A family reads each setting through `Settings`, which refuses a
 value that is not implemented, and reports a setting that nobody has read.
 """
-
-from typing import TYPE_CHECKING, TypeGuard
-
-from mpitrain.nn.layer import Layer
-
-if TYPE_CHECKING:
-    from mpitrain.models.published.model import Pretrained
-
-
-def is_pretrained(layer: Layer) -> TypeGuard["Pretrained"]:
-    """Return whether a layer is a pretrained model, without loading the code of such models."""
-    return type(layer)._is_of_published_family

@@ -61,6 +61,7 @@ class Pretrained(Sequential):
     """
 
     _is_of_published_family = True
+    _grown_table = GrownTable  # makes a stored table of tokens with more rows
 
     def __init__(
         self,

@@ -14,6 +14,7 @@ from mpitrain.data.samples.adapters import DatasetSamples
 from mpitrain.data.samples.batch import as_batch
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.data.samples.report import Report
+from mpitrain.data.samples.schema import feature_names
 from mpitrain.engines.agreement import agreed, from_rank_0
 from mpitrain.errors import UsageError
 from mpitrain.nn.program_state import Generators, reachable
@@ -154,8 +155,6 @@ def _names_of_features(samples: Any) -> list[str]:
     schema = samples.schema if isinstance(samples, Labelled) else None
     if schema is None or schema.kind != "features" or not schema.columns:
         return []
-    from mpitrain.data.readers.tables.features import feature_names
-
     names = feature_names(schema.columns)
     return names if names and samples._sources[2].shape[1:] == (len(names),) else []
 

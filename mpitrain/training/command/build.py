@@ -14,8 +14,7 @@ from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
 from mpitrain.models import CLASSES, MODELS, NEXT_BYTE, NEXT_TOKEN, NUMBERS, Task
 from mpitrain.models.catalogue import check_positions
-from mpitrain.models.forecast import check_resolution
-from mpitrain.models.published import is_pretrained
+from mpitrain.nn.declaration import is_pretrained
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layers.lora import share_adapters
 from mpitrain.training.command.config import Config
@@ -49,7 +48,9 @@ def build(
     def model_and_task() -> tuple[Layer, Task]:
         (check_suited if is_replaced else _check_kind)(config, samples)
         schema = schema_in(samples)
-        if schema is not None and (initial is None or not learns):  # a stored run goes on as it began
+        if schema and schema.forecast and (initial is None or not learns):  # a stored run goes on as it began
+            from mpitrain.models.forecast import check_resolution
+
             check_resolution(schema.forecast, config.precision)
         return config.build_network(Form.of(samples), schema), _task(config, samples)
 

@@ -19,7 +19,7 @@ from mpitrain.device import Device
 from mpitrain.engines.agreement import agreed, from_rank_0
 from mpitrain.errors import UsageError
 from mpitrain.launch.record import JobRecord, shown_path
-from mpitrain.models.published import is_pretrained
+from mpitrain.nn.declaration import is_pretrained
 from mpitrain.training.command.build import build, is_fetched
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.reading import samples_for

@@ -16,7 +16,6 @@ from mpitrain.base.process.assignments import parameters_of
 from mpitrain.base.process.ownership import is_ours
 from mpitrain.data.samples.schema import schema_in
 from mpitrain.models import CLASSES, NUMBERS
-from mpitrain.models.forecast import rollout_of
 from mpitrain.models.task import Task
 from mpitrain.parallel.strategies.maker import Maker
 from mpitrain.parallel.strategies.strategy import Traits
@@ -138,7 +137,7 @@ class TaskTraits(NamedTuple):
             positionwise=task.positionwise or loss.is_built_in,
             whole_batch=loss.sees_whole_batch,
             is_taped=loss.is_taped,
-            rollout=rollout_of(schema),
+            rollout=schema.forecast.rollout if schema and schema.forecast else 1,
         )
 
 

@@ -24,9 +24,9 @@ from mpitrain.engines.agreement import text_of
 from mpitrain.errors import UsageError
 from mpitrain.interconnect import read
 from mpitrain.launch.attempt import current_attempt
-from mpitrain.models.forecast import unrolled
-from mpitrain.models.published import is_pretrained
+from mpitrain.models.catalogue import model_for_samples
 from mpitrain.nn.cost import InputMismatch
+from mpitrain.nn.declaration import is_pretrained
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.selection import frozen_parameters
 from mpitrain.ops.cast import is_half
@@ -189,8 +189,7 @@ def with_chosen_mesh(world: World, run: Description, given: Ingredients, has_wei
         with put_back():
             inputs = as_batch(samples.test_batch(slice(0, 1)), name_of(samples)).inputs
         rules.check(replace(run, graph_samples=isinstance(inputs, Graph)))
-        schema = schema_in(samples)
-        network = unrolled(given.model, schema.forecast if schema else None)
+        network = model_for_samples(given.model, schema_in(samples))
         machine = machine_of(options, world.size, ranks_per_node, is_real)
         # After a failure the snapshots are there already, and the limit is what they leave free.
         is_first = (attempt := current_attempt()) is not None and attempt.number == 1 and is_real

@@ -12,8 +12,8 @@ from mpitrain.data.samples.protocols import Form
 from mpitrain.data.samples.schema import Schema
 from mpitrain.engines.agreement import agreed, from_rank_0
 from mpitrain.errors import UsageError
-from mpitrain.models.published import is_pretrained
 from mpitrain.nn.container import descendants, leaves
+from mpitrain.nn.declaration import is_pretrained
 from mpitrain.nn.hooks import check_calls
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout, WrongShape, take_shapes

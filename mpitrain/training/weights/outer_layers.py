@@ -13,10 +13,9 @@ import numpy as np
 
 from mpitrain.data.samples.batch import as_batch
 from mpitrain.errors import FAILURES
-from mpitrain.models.published import is_pretrained
 from mpitrain.nn.container import Sequential, descendants, joined, leaves
 from mpitrain.nn.cost import explicit_layers
-from mpitrain.nn.declaration import declaration_of
+from mpitrain.nn.declaration import declaration_of, is_pretrained
 from mpitrain.nn.hooks import drop_own_forwards, hooked
 from mpitrain.nn.layer import INFERENCE, Call, Layer
 from mpitrain.nn.layers.convolution import Convolution

@@ -9,9 +9,6 @@ from mpitrain.data import Stream, share
 from mpitrain.data.samples.batch import as_batch
 from mpitrain.data.samples.schema import schema_in
 from mpitrain.engines.agreement import agreed
-from mpitrain.models.published.model import Pretrained
-from mpitrain.models.published.source import Published
-from mpitrain.models.published.vocabulary import GrownTable
 from mpitrain.nn.container import joined
 from mpitrain.nn.layer import Layer
 from mpitrain.ops.tape.traced import flattened
@@ -23,19 +20,19 @@ AT_ONCE = 256
 """The number of samples read per batch in the search for the highest token id."""
 
 
-def with_grown_tables(world: World, start: Start, samples: Any, model: Layer, path: str, part: Pretrained) -> Start:
+def with_grown_tables(world: World, start: Start, samples: Any, model: Layer, path: str, part: Any) -> Start:
     """Grow the token tables of the pretrained `part` at `path` if needed; return the updated start. Collective."""
     tokens = _tokens_around(model, path, part.published) or _tokens_needed(world, part.published, samples)
     return _grow(start, path, part, tokens) if tokens else start
 
 
-def _tokens_around(model: Layer, path: str, published: Published) -> int:
+def _tokens_around(model: Layer, path: str, published: Any) -> int:
     """Return the size of a larger tokenizer if the layers around the part at a `path` are built for it; else 0."""
     sides = {side for one in model.parameters() if not one.name.startswith(f"{path}.") for side in one.shape}
     return published.tokens if path and published.vocabulary < published.tokens in sides else 0
 
 
-def _grow(start: Start, path: str, part: Pretrained, tokens: int) -> Start:
+def _grow(start: Start, path: str, part: Any, tokens: int) -> Start:
     """Grow the token tables of the pretrained `part` at `path` to `tokens` rows, and return the updated start."""
     before, weights = part.shapes(), {**start.weights}
     part._replace_tables(part.published.grown(tokens))
@@ -44,11 +41,11 @@ def _grow(start: Start, path: str, part: Pretrained, tokens: int) -> Start:
         if name not in before and name in published:  # it was tied to a table that learns now
             weights[joined(path, name)] = published[name]
         elif shape != before.get(name) and joined(path, name) in weights:
-            weights[joined(path, name)] = GrownTable(weights[joined(path, name)], tokens)
+            weights[joined(path, name)] = part._grown_table(weights[joined(path, name)], tokens)
     return start._replace(weights=weights, notes=[*start.notes, *part._growth()])
 
 
-def _tokens_needed(world: World, published: Published, samples: Any) -> int:
+def _tokens_needed(world: World, published: Any, samples: Any) -> int:
     """Return the size to which a table of tokens must grow for these samples; 0 if it is large enough. Collective."""
     if (schema := schema_in(samples)) is not None:
         return schema.vocabulary if 0 < published.vocabulary < schema.vocabulary else 0

@@ -34,12 +34,11 @@ from mpitrain.data.readers.tables.targets import (
 )
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.data.samples.protocols import Converted, Rows
-from mpitrain.data.samples.schema import Column, ColumnKind, Schema
+from mpitrain.data.samples.schema import PERIODS, Column, ColumnKind, Schema
 from mpitrain.data.wording import counted, few, folded, listed
 from mpitrain.errors import UsageError
 
 MOST_CATEGORIES = 1000  # of a column, unless --categories names it
-PERIODS = np.array([365.2425, 7, 1])  # days
 
 
 def read_features(table: Table) -> Labelled:
@@ -249,18 +248,6 @@ def _lookup(request: Request, column: Column, counts: dict[str, int]) -> np.ndar
             f"run does not know, taken as missing: {listed(map(repr, unknown), 5)}"
         )
     return np.append(numbers, -1)
-
-
-def feature_names(columns: Sequence[Column]) -> list[str]:
-    """Return a name for each feature that `FeatureEncoder` makes of some columns."""
-    names = []
-    for name, kind, *_, values, _, gaps in columns:
-        if kind == "category":
-            names += [f"{name}={value}" for value in values]
-            continue
-        waves = [f"{wave}(2 pi {name} / {period:.12g})" for wave in ("sin", "cos") for period in PERIODS]
-        names += [name, *waves * (kind == "date"), *[f"{name} is missing"] * gaps]
-    return names
 
 
 class FeatureEncoder:
