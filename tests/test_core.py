@@ -16,8 +16,8 @@ ROOT = Path(__file__).parents[1]
 PAGE = (ROOT / "docs/explanation/architecture.md").read_text(encoding="utf-8")
 SEARCHES = """
     nn.object_search parallel.undeclared_state training.checks.same_outputs training.checks.trial
-    training.loop.carried_state training.loop.edits training.loop.resumed_objects training.loop.sample_arrays
-    training.loop.set_by_callbacks training.loop.stream_state training.loop.unnamed
+    training.loop.edits training.loop.resumed_objects training.loop.sample_arrays training.loop.set_by_callbacks
+    training.loop.stream_state training.loop.unnamed
 """
 OPTIONAL = f"""
     {SEARCHES}
@@ -158,5 +158,44 @@ def test_the_default_command_takes_the_path_of_the_manual_and_loads_nothing_opti
     assert calls == [line.split()[:2] for line in listed.splitlines()[1:]]
     assert len(calls) <= 28
     assert [name for name in loaded if f"{name}.".startswith(tuple(f"mpitrain.{one}." for one in OPTIONAL))] == []
-    assert len(loaded) <= 494
+    assert len(loaded) <= 495
     assert late == []  # the installation may change while a run trains
+
+
+def test_a_function_that_is_loaded_on_use_is_not_hidden_by_its_module(launch):
+    code = "import mpitrain.models.gpt, mpitrain.models; print(type(mpitrain.models.gpt).__name__)"
+    assert output(launch, 0, "-c", code).strip() == "function"
+
+
+PROGRAM = """
+import sys
+import numpy as np
+import mpitrain
+from mpitrain import data, models, nn
+
+class Counting(nn.Module):
+    def __init__(self):
+        self.linear = nn.Linear(2, 2)
+        self.seen = np.zeros(2, np.float32)
+
+    def __call__(self, x):
+        return self.linear(x) + self.seen
+
+class Noting(mpitrain.callbacks.Callback):
+    def after_step(self, run, *_):
+        at_first_step.extend([] if at_first_step else sys.modules)
+        run.trainer.model.seen = run.trainer.model.seen + 1
+
+at_first_step = []
+rows = [(np.float32([at, 1]), at % 2) for at in range(16)]
+samples = data.from_dataset(rows[:12], rows[12:])
+world = mpitrain.init()
+trainer = mpitrain.Trainer(world, Counting(), models.CLASSES, samples, "sgd", lr=0.01, global_batch=4, epochs=4)
+mpitrain.fit(trainer, "run", callbacks=[Noting()], progress="none")
+print([name for name in sys.modules if name.startswith("mpitrain") and name not in at_first_step])
+"""
+
+
+@pytest.mark.thorough
+def test_a_program_has_loaded_the_searches_of_its_objects_by_the_first_step(launch):
+    assert output(launch, 0, "-c", PROGRAM).splitlines()[-1] == "[]"

@@ -18,7 +18,7 @@ from mpitrain.errors import Diverged, UsageError
 from mpitrain.models import NUMBERS, Task
 from mpitrain.optim import LBFGS, SGD
 from mpitrain.parallel import SHARDED, SharedWeights
-from mpitrain.parallel import update as updates
+from mpitrain.parallel import products as over_ranks
 from mpitrain.parallel.footprint import state_numbers
 from mpitrain.testing import assert_equals_serial
 from mpitrain.training.trainer.line_search import _checksum
@@ -252,7 +252,7 @@ def test_named_targets_of_graphs_count_by_their_content():
 
 @pytest.mark.parametrize("exact", [False, pytest.param(True, marks=pytest.mark.thorough)])
 def test_all_products_of_a_sharded_history_take_one_allreduce(monkeypatch, exact):
-    sizes, sum_products = [], updates.sum_products
+    sizes, sum_products = [], over_ranks.sum_products
 
     class Counting:
         def __init__(self, world):
@@ -263,7 +263,7 @@ def test_all_products_of_a_sharded_history_take_one_allreduce(monkeypatch, exact
             return self._world.allreduce(array)
 
     monkeypatch.setattr(
-        updates, "sum_products", lambda world, *some, **how: sum_products(Counting(world), *some, **how)
+        over_ranks, "sum_products", lambda world, *some, **how: sum_products(Counting(world), *some, **how)
     )
 
     def program(world):

@@ -26,12 +26,12 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import product
 from types import ModuleType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from mpitrain.base.process.global_generators import BORROWED
-from mpitrain.base.process.ownership import Owner, is_ours, owner_of, package_of
+from mpitrain.base.process.ownership import HAS_PROGRAM, Owner, is_ours, owner_of, package_of
 from mpitrain.data.samples.adapters import DatasetSamples, Stream
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
@@ -52,13 +52,15 @@ from mpitrain.nn.state_in_weights import holders_in
 from mpitrain.parallel.optimiser_checks import optimisers_in
 from mpitrain.training.loop.callbacks import Callback
 from mpitrain.training.loop.hooks import Hooks
-from mpitrain.training.loop.resumed_objects import KeptAttributes, LostAtResume, holds_numbers, is_moving, is_of_library
-from mpitrain.training.loop.set_by_callbacks import SetByCallbacks
-from mpitrain.training.loop.stream_state import StreamState, watches_of
 from mpitrain.training.store.checkpoint import PROGRAM
 from mpitrain.training.store.rank_states import RankState, read_by_rank, stored_by_rank
 from mpitrain.training.store.saved_state import SavedState
 from mpitrain.training.trainer.base import BaseTrainer
+
+if TYPE_CHECKING:
+    from mpitrain.training.loop.resumed_objects import KeptAttributes
+    from mpitrain.training.loop.set_by_callbacks import SetByCallbacks
+    from mpitrain.training.loop.stream_state import StreamState
 
 FIRST_BATCH, WITHHELD = "first batch/checksum", "first batch/withheld"
 
@@ -70,6 +72,26 @@ class CarriedState:
 
     def __init__(self, trainer: BaseTrainer, hooks: Hooks):
         self._trainer, self._hooks, self._saved = trainer, hooks, RankState({})
+        self._watches: dict[str, Attributes] = {}
+        self._kept: dict[str, KeptAttributes] = {}
+        self._set: SetByCallbacks | None = None
+        self._stream: StreamState | None = None
+        if HAS_PROGRAM.get():
+            self._watch_program(trainer, hooks)
+        with BORROWED:
+            self._watches["generators"] = Attributes(_global_generators())
+            self._watches["drawn"] = Attributes({} if self._set is None else self._set.generators)
+        self._has_started = False
+        self._replaced: list[tuple[str, str]] = []  # the paths and names of what the checkpoint lacks
+        self._batches, self._size = trainer.batches, _size_of(trainer.samples)
+        self._steps, self._foreign = 0, dict[str, list[Any]]()
+
+    def _watch_program(self, trainer: BaseTrainer, hooks: Hooks) -> None:
+        """Search the program's callbacks, functions and samples for state, and start to watch it."""
+        from mpitrain.training.loop.resumed_objects import KeptAttributes, holds_numbers, is_of_library
+        from mpitrain.training.loop.set_by_callbacks import SetByCallbacks
+        from mpitrain.training.loop.stream_state import StreamState, watches_of
+
         self._watches = _watches_of_callbacks(hooks.by_name)
         models = [model for one in trainer.bound_learners.values() for model in (one.model, one.given.model)]
         trained = {id(layer) for model in models for _, layer in descendants(model)}
@@ -90,13 +112,6 @@ class CarriedState:
         self._stream = StreamState(trainer.batches) if isinstance(trainer.samples, Stream) else None
         if self._stream is not None:
             self._watches |= {f"stream {name}": one for name, one in self._stream.watches.items()}
-        with BORROWED:
-            self._watches["generators"] = Attributes(_global_generators())
-            self._watches["drawn"] = Attributes(self._set.generators)
-        self._has_started = False
-        self._replaced: list[tuple[str, str]] = []  # the paths and names of what the checkpoint lacks
-        self._batches, self._size = trainer.batches, _size_of(trainer.samples)
-        self._steps, self._foreign = 0, dict[str, list[Any]]()
 
     def _starts(self) -> dict[str, str]:
         watches = self._watches.items()
@@ -111,8 +126,9 @@ class CarriedState:
         elsewhere = list(entries)
         if self._stream is not None and self._stream.first is not None:
             entries[FIRST_BATCH] = Encoder().encode("", self._stream.first)
-        entries |= {f"set {key}": Encoder().encode("", one) for key, one in self._set.stored().items()}
-        entries |= {f"array/{key}": Encoder().encode("", one) for key, one in self._set.arrays.changed().items()}
+        if self._set is not None:
+            entries |= {f"set {key}": Encoder().encode("", one) for key, one in self._set.stored().items()}
+            entries |= {f"array/{key}": Encoder().encode("", one) for key, one in self._set.arrays.changed().items()}
         entries |= self._kept_entries()
         with BORROWED:
             for path in (path for path in self._watches if path not in self._kept):
@@ -178,7 +194,7 @@ class CarriedState:
 
     def _restore_settings(self) -> None:
         for key, value in self._saved.entries.items():
-            if key.startswith("set "):
+            if self._set is not None and key.startswith("set "):
                 self._set.restore(key.removeprefix("set "), Decoder().restored(value))
 
     def _restore_all(self, *kinds: str) -> None:
@@ -216,11 +232,12 @@ class CarriedState:
         self._has_started = True
         for kept in self._kept.values():
             kept.after_start()
-        if self._hooks.has_custom_code:
-            self._set.watch_functions(self._layers())
-            self._set.arrays.start()
-        for key in (key for key in self._saved.entries if key.startswith("array/")):
-            self._set.arrays.restore(key.removeprefix("array/"), Decoder().restored(self._saved.entries[key]))
+        if self._set is not None:
+            if self._hooks.has_custom_code:
+                self._set.watch_functions(self._layers())
+                self._set.arrays.start()
+            for key in (key for key in self._saved.entries if key.startswith("array/")):
+                self._set.arrays.restore(key.removeprefix("array/"), Decoder().restored(self._saved.entries[key]))
         agreed(self._trainer.world, self._refuse_now)
         if not self._skip_batches() or self._saved.is_same_mesh:
             self._restore_all("stream")
@@ -234,6 +251,8 @@ class CarriedState:
             if not self._kept[path].watch.omits(name):
                 self._kept[path].watch.space.pop(name, None)
         for path, name in self._replaced:
+            from mpitrain.training.loop.resumed_objects import LostAtResume
+
             self._kept[path].watch.space[name] = LostAtResume(_has_lost(path, name))
         self._saved = RankState({})
 
@@ -288,6 +307,10 @@ class CarriedState:
     def _refuse_now(self) -> None:
         """Raise `UsageError` for the state of a callback that cannot be saved, and for iterators."""
         self._hooks.states()
+        if self._set is None:
+            return
+        from mpitrain.training.loop.resumed_objects import is_moving
+
         callbacks = {path.rpartition(".")[0]: one for path, one in self._watches.items() if path.startswith("callback")}
         for path, watch in (callbacks | self._layers()).items():
             for name in watch.names():
@@ -316,6 +339,8 @@ def _watches_of_variables(
     callbacks: Mapping[str, Callback], others: Mapping[str, Attributes], samples: Any
 ) -> dict[str, Attributes]:
     """Start to watch the variables that the hooks of such callbacks name: not what `others` watch, and no samples."""
+    from mpitrain.training.loop.stream_state import watches_of
+
     callbacks = {name: one for name, one in callbacks.items() if _has_no_state(one)}
     watches, taken = dict[str, Attributes](), set(map(id, reachable(samples, through_all=True) if callbacks else ()))
 
@@ -384,7 +409,9 @@ def _cannot_store(where: str, what: str) -> UsageError:
 
 
 @contextmanager
-def _during(kept: Mapping[str, KeptAttributes], changes: SetByCallbacks, callback: str, hook: str) -> Iterator[None]:
+def _during(
+    kept: Mapping[str, "KeptAttributes"], changes: "SetByCallbacks", callback: str, hook: str
+) -> Iterator[None]:
     """Note what a hook of a callback sets, and the times that it takes from clocks."""
     own = [one for path, one in kept.items() if path.startswith((f"callback {callback}", f"variable {callback}."))]
     try:

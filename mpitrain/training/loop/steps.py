@@ -17,7 +17,6 @@ import numpy as np
 
 from mpitrain.base.files import parsing
 from mpitrain.base.process.children import ParentStack
-from mpitrain.base.process.ownership import HAS_PROGRAM
 from mpitrain.data.samples.schema import schema_in
 from mpitrain.engines.agreement import agreed, combined, first_rank, from_rank_0
 from mpitrain.engines.cores import blas_threads
@@ -30,6 +29,7 @@ from mpitrain.training.batches.same_data import fingerprint
 from mpitrain.training.checks.diagnosis import Diagnosis
 from mpitrain.training.description.options import Every
 from mpitrain.training.loop.callbacks import Callback, KeepBest
+from mpitrain.training.loop.carried_state import CarriedState
 from mpitrain.training.loop.changed_settings import changed_settings, restore_settings
 from mpitrain.training.loop.checks import HardwareChecks
 from mpitrain.training.loop.display import EpochEnd, display, terminal
@@ -172,18 +172,14 @@ class TrainingLoop(Run):
             has_same_callbacks = from_rank_0(self.world, lambda: notes["identities"] == self._hooks.identities)
             if has_same_callbacks and not (folder.is_branching or folder.new_data):
                 self._last_trials = notes.get("trials", {})
-        self._carried = None
-        if HAS_PROGRAM.get():
-            from mpitrain.training.loop.carried_state import CarriedState
-
-            self._carried = CarriedState(trainer, self._hooks)
+        self._carried = CarriedState(trainer, self._hooks)
         if (saved := folder.saved) is not None:
             keys = [key for key in saved.state.keys if key in ("epoch", "run") or key.startswith(f"{CALLBACKS}/")]
             state = saved.state.broadcast(self.world, keys)
-            of_rank = {} if self._carried is None else self._carried.load(saved.state)
+            of_rank = self._carried.load(saved.state)
             agreed(self.world, lambda: self._load(saved, state, of_rank))
             self._hooks.agree()
-            if self._carried is not None and self.has_steps_left:
+            if self.has_steps_left:
                 self._carried.refuse_lost()
 
     def _load(self, saved: Checkpoint, state: Mapping[str, np.ndarray], of_rank: Mapping[str, Any]) -> None:
@@ -234,9 +230,7 @@ class TrainingLoop(Run):
             text = json.dumps(plain | due | known).encode()
             return {"epoch": totals.state(), "run": np.frombuffer(text, np.uint8), **arrays}
 
-        if self._carried is not None:
-            state |= self._carried.state()
-        return state | agreed(self.world, lambda: own() if self.world.rank == 0 else {})
+        return state | self._carried.state() | agreed(self.world, lambda: own() if self.world.rank == 0 else {})
 
     def origin(self, step: int, ranks: int) -> Origin:
         """Return the description of a checkpoint of this run after `step` on so many `ranks`."""
@@ -257,8 +251,7 @@ class TrainingLoop(Run):
             at_the_end.enter_context(self._life.running())
             at_the_end.callback(self._timeline.close)
             self._call("on_start", lambda: (self,), agreeing=True)
-            if self._carried is not None:
-                self._carried.start()
+            self._carried.start()
             restore_settings(trainer, self._description, self._last_settings)
             if self._opened.trials is not None and self.has_steps_left:
                 self._opened.trials.refuse_lost_changes(self._last_trials, self.folder)
@@ -470,7 +463,7 @@ class TrainingLoop(Run):
     def _train_step(self, until: int) -> Asked:
         """Take a step, and return what the ranks have asked for meanwhile. A GPU may run ahead `until` that step."""
         trainer, hooks = self.trainer, self._hooks
-        if self._carried is not None and hooks.has_custom_code:
+        if hooks.has_custom_code:
             self._carried.check_size()
         try:
             if not self.step and self._opened.trials is not None:
@@ -481,8 +474,7 @@ class TrainingLoop(Run):
                 done = trainer.step_ahead(self._ask, until)
         except Diverged as error:
             raise self._life.with_last_checkpoint(error) from None
-        if self._carried is not None:
-            self._carried.after_step()
+        self._carried.after_step()
         self._last_done = done
         self._shares.add(done)
         self._stepped_at = done.ended
