@@ -60,10 +60,10 @@ def _may_have_changed(learner: Mapping[str, Any], are_states_marked: bool) -> bo
     """
     if "network" not in learner:
         return True
-    import_module("mpitrain.models.published.model")  # so that its layers are known as ours
+    import_module("mpitrain.models.forecast")  # so that its layers are known as ours
     for package in (nn, models):
         for name in package.__all__:
-            getattr(package, name)  # likewise
+            getattr(package, name)  # likewise, also those of pretrained models
     ours = {kind.__name__: kind for kind in _classes_from(Layer) if is_ours(kind)}
     layers = [(ours.get(one["kind"]), "layers" in one.get("settings", {})) for one in learner["network"].values()]
     if any(kind is None and not is_container for kind, is_container in layers):
