@@ -85,6 +85,9 @@ class Torches:
         self._left[None] = self._state()
         self._restore(self._now, self._left[None][0])
         _hide_from_compiler(torch)
+        profiler = torch.autograd.profiler
+        self._at_the_end.callback(setattr, profiler, "_prepare_profiler", prepare := profiler._prepare_profiler)
+        profiler._prepare_profiler = partial(_prepare_only_profiler, profiler, prepare)
         if self._ranks > 1 and (groups := sys.modules.get("torch.distributed.distributed_c10d")) is not None:
             for name in ("rendezvous", "_new_process_group_helper"):  # without a store, and with one
                 self._at_the_end.callback(setattr, groups, name, getattr(groups, name))
@@ -175,6 +178,16 @@ def _hide_from_compiler(torch: Any) -> None:
             if isinstance(one, FunctionType) and is_ours(one.__code__.co_filename):
                 vars(one)["_torchdynamo_disable"] = True
                 frames.set_code_exec_strategy(one.__code__, skip)
+
+
+def _prepare_only_profiler(profiler: Any, prepare: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
+    """Prepare PyTorch's profiler, unless another rank runs it: a second one would crash the process."""
+    if profiler._is_profiler_enabled:
+        raise UsageError(
+            "torch.profiler: a process has one, but virtual ranks share a process: expected it on one rank at a time, "
+            "or real ranks by mpitrain run"
+        )
+    prepare(*arguments, **keywords)
 
 
 def _refuse_group(*arguments: Any, **keywords: Any) -> NoReturn:

@@ -83,6 +83,18 @@ def test_process_groups_are_refused(tmp_path):
     assert is_refused(done, "torch.distributed needs a process for each rank"), done.stderr
 
 
+def test_a_profiler_runs_on_one_rank_and_is_refused_on_two(tmp_path):
+    program = """
+import contextlib, torch
+from mpi4py import MPI
+with torch.profiler.profile() if MPI.COMM_WORLD.rank < RANKS else contextlib.nullcontext():
+    print("sum", MPI.COMM_WORLD.allreduce(torch.ones(2).sum().item()))
+"""
+    assert printed(VIRTUAL, tmp_path, program.replace("RANKS", "1")).count("sum 4.0") == 2
+    done = run(VIRTUAL, tmp_path, program.replace("RANKS", "2"))
+    assert is_refused(done, "torch.profiler: a process has one"), done.stderr
+
+
 def test_a_loop_with_state_trains_as_on_real_ranks(tmp_path):
     loop = """
 import torch, mpitrain.torch

@@ -34,7 +34,6 @@ from mpitrain.training.loop.changed_settings import changed_settings, restore_se
 from mpitrain.training.loop.checks import HardwareChecks
 from mpitrain.training.loop.display import EpochEnd, display, terminal
 from mpitrain.training.loop.life import RunLife, record_calls
-from mpitrain.training.loop.profiling import MOST_ROWS, StepProfile, profile_listings
 from mpitrain.training.loop.results import final_mean
 from mpitrain.training.loop.run import Run
 from mpitrain.training.loop.signals import Asked, Questions, Signals
@@ -62,6 +61,7 @@ from mpitrain.training.weights.loading import OLDER
 from mpitrain.world import World
 
 if TYPE_CHECKING:
+    from mpitrain.training.loop.profiling import StepProfile
     from mpitrain.training.loop.replica_steps import ReplicaSteps
 
 LONG_EVALUATION = 1.0
@@ -161,6 +161,7 @@ class TrainingLoop(Run):
         self._sent_in_other_runs = self._own_sent_bytes()  # a program may give one trainer to `fit` again
         self._written_after = -1  # the step after whose evaluation a callback has last written into the weights
         self._last_settings: Mapping[str, Any] = {}  # as callbacks had left them at the checkpoint
+        self._profile: StepProfile | None = None
         self._is_branching = folder.is_branching
         self._evaluated = -1  # the step of the last evaluation that callbacks have seen
         self.evaluation_due = False  # after the last step, and it is not yet in the metrics
@@ -242,7 +243,10 @@ class TrainingLoop(Run):
         """Take the steps that are left, evaluate, and write the summary. Return that; None if a signal ends the run."""
         trainer = self.trainer
         self._begin(signals, every, keep)
-        self._profile = StepProfile(trainer) if profile else None
+        if profile:
+            from mpitrain.training.loop.profiling import StepProfile
+
+            self._profile = StepProfile(trainer)
         with ParentStack() as at_the_end:
             at_the_end.enter_context(self._life.running())
             at_the_end.callback(self._timeline.close)
@@ -548,6 +552,8 @@ class TrainingLoop(Run):
             self._opened.experiment.profile = stages = profile.stages()
             if self.world.rank == 0:
                 self._opened.experiment.write(self.files)
+                from mpitrain.training.loop.profiling import MOST_ROWS, profile_listings
+
                 self._screen.tables(profile_listings(stages, MOST_ROWS))
         return done
 
