@@ -92,7 +92,8 @@ with torch.profiler.profile() if MPI.COMM_WORLD.rank < RANKS else contextlib.nul
 """
     assert printed(VIRTUAL, tmp_path, program.replace("RANKS", "1")).count("sum 4.0") == 2
     done = run(VIRTUAL, tmp_path, program.replace("RANKS", "2"))
-    assert is_refused(done, "torch.profiler: a process has one"), done.stderr
+    assert done.returncode == 2, done.stderr
+    assert done.stderr.splitlines()[-1].startswith("mpitrain: torch.profiler: a process has one")
 
 
 def test_a_loop_with_state_trains_as_on_real_ranks(tmp_path):

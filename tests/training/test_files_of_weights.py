@@ -313,6 +313,7 @@ def test_the_mean_of_a_site_with_one_sample_is_kept(ranks):
         samples = from_dataset(list(zip(inputs, inputs[:, :2], strict=True)), ITEMS[:8])
         model = Stateful(lambda: {"means": {11: zeros(5), 17: zeros(5), 23: zeros(5)}}, learn, use)
         trainer = Trainer(world, model, NUMBERS, samples, lr=0, global_batch=8)
+        state_of(trainer)  # as joined jobs judge the means before any has changed
         trainer.step()
         return sorted(name for name in dict(trainer.weights()) if name.startswith("means"))
 

@@ -38,6 +38,7 @@ from mpitrain.nn.loss import Scored
 from mpitrain.nn.object_search import is_restorable
 from mpitrain.nn.predict import checked_inputs, rows_of, widened_copy
 from mpitrain.nn.program_state import Generators, ProgramState, reachable, wait_for_reading
+from mpitrain.nn.state_encoding import generator_state
 from mpitrain.ops.indices import raise_bad_index
 from mpitrain.ops.product_precision import Products
 from mpitrain.ops.tape.traced import flattened, is_array, is_inexact, mapped
@@ -121,13 +122,12 @@ class FirstSamples(NamedTuple):
     repeats: bool
 
 
-def first_samples(samples: Any, indices: np.ndarray | None = None) -> FirstSamples:
-    """Read the first training samples, or those at `indices`, and leave all generators as they were."""
-    indices = np.arange(min(2, samples.count)) if indices is None else indices
+def first_samples(samples: Any) -> FirstSamples:
+    """Read the first training samples, and leave all generators as they were."""
     generators, found = Generators(reachable(samples, through_all=True)), []
     for _ in range(2):
         with seeded((0,)):
-            batch = as_batch(samples.batch(indices), name_of(samples))
+            batch = as_batch(samples.batch(np.arange(min(2, samples.count))), name_of(samples))
         found.append(pickle.dumps(batch))
         has_drawn = generators.have_drawn()
         generators.put_back()
@@ -245,7 +245,8 @@ class Trial:
                 number // 2 * max(0, samples.test_count - self.batch_size) // max(1, count // 2 - 1)
             )
         places = np.arange(number // 2, self.batch_size * (count // 2), count // 2) / (self.batch_size * (count // 2))
-        return learner.batches.checked(first_samples(samples, (places * samples.count).astype(int)).batch)
+        with seeded((0,)):
+            return self._copy_of(lambda: learner.batches.checked(samples.batch((places * samples.count).astype(int))))
 
     @property
     def batch_size(self) -> int:
@@ -313,11 +314,19 @@ class Trial:
             return self._read_held_out(0)
 
     def _read_held_out(self, start: int) -> Batch:
-        learner = self._learner
-        generators = Generators(reachable(learner.samples, through_all=True))
-        batch = learner.batches.held_out(slice(start, min(start + self.batch_size, learner.samples.test_count)))
+        part = slice(start, min(start + self.batch_size, self._learner.samples.test_count))
+        return self._copy_of(partial(self._learner.batches.held_out, part))
+
+    def _copy_of(self, read: Callable[[], Batch]) -> Batch:
+        """Read a batch, and leave all generators as they were. Copy its inputs: a data set may fill them again."""
+        generators = Generators(self._generators_of_samples)
+        batch = read()
         generators.put_back()
-        return batch._replace(inputs=rows_of(batch.inputs, slice(None)))  # the next read may fill the same buffer
+        return batch._replace(inputs=rows_of(batch.inputs, slice(None)))
+
+    @cached_property
+    def _generators_of_samples(self) -> list[Any]:
+        return [one for one in reachable(self._learner.samples, through_all=True) if generator_state(one) is not None]
 
     def _seeded_batch(self, targets: InputForm) -> Batch:
         inputs, _ = seeded_inputs(self.form)

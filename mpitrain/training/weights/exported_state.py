@@ -116,15 +116,16 @@ class Judge:
             return known
         # A scan is repeated only if it can be twice as long, or if the inputs may choose among new leaves.
         scanned = {key: one.scanned for key, one in earlier.items() if key in known or not one.needed}
-        due = {key for key in self._trees if 2 * scanned.get(key, 0) <= outputs.scan_length}
+        changing = {key for key, one in self._stored.items() if not one.is_constant}
+        due = {key for key in changing if 2 * scanned.get(key, 0) <= outputs.scan_length}
         while True:
             for number in SPOILT:
                 self._search(outputs, needed, partial(self._spoiling, number))
             unneeded = set(self._leaves) - needed
-            doubtful = {leaf for leaf in unneeded if leaf[0] in due and not self._stored[leaf[0]].is_constant}
+            doubtful = {leaf for leaf in unneeded if leaf[0] in due}
             if not (doubtful and outputs.scan(self._spoiling(SPOILT[0], doubtful))):
                 break
-        scanned |= dict.fromkeys(due, outputs.scan_length)
+        scanned = dict.fromkeys(self._trees, 0) | scanned | dict.fromkeys(due, outputs.scan_length)
         present = set(needed)
         self._search(outputs, present, lambda some: partial(self._load, unneeded, 0, some))
         trees = self._trees.items()
