@@ -21,7 +21,7 @@ import numpy as np
 from mpitrain.base.array import Array
 from mpitrain.data import Stream
 from mpitrain.data.samples.batch import Batch
-from mpitrain.engines.agreement import agreed, first_text
+from mpitrain.engines.agreement import agreed, first_rank, first_text
 from mpitrain.errors import UsageError
 from mpitrain.nn.layer import Call
 from mpitrain.nn.loss import Scored
@@ -104,6 +104,8 @@ class Passes:
             if layers := gossiped_statistics.summing_layers(replica.model):
                 count = options.microbatches or 1
                 self.statistics = gossiped_statistics.GossipedStatistics(layers, between, count, replica.buffers)
+            if mesh.sides["pipeline"] > 1 and first_rank(mesh["pipeline"], bool(layers)) is not None:
+                between.weighs = "gradients"  # as with these statistics: all stages must count a replica in one way
 
     def _accumulator(self) -> GradientAccumulator:
         return GradientAccumulator(self.partition, self.strategy, self.options.microbatches or 1)
