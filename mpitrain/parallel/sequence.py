@@ -227,7 +227,7 @@ def check_subclasses(model: Layer, inputs: Any, world: World) -> None:
     Its code may well suit pieces, as an `attend` that scales the queries does. So a copy tries it, in both passes.
     `inputs` are those of one sample.
     """
-    found = subclasses_in(model)
+    found = subclasses_in(model) if world.size > 1 else {}
     paths = [path for path, layer in found.items() if overridden_passes(layer) and not says_positionwise(layer)]
     if not paths:
         return
