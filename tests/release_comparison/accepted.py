@@ -14,14 +14,10 @@ class Accepted(NamedTuple):
 
 ACCEPTED = (
     Accepted(
-        "callbacks-calls_of_samples",
-        "(fresh|stored): calls",
-        "Some samples are read twice at a start, since random ones were taken for changed data.",
+        "command-.*-model-gpt-.*-strategy-diloco",
+        "fresh: .*",
+        "diloco keeps the rate and the decay of a recipe with AdamW. Stored runs keep theirs.",
     ),
-    Accepted(
-        "command-.*-lr-.*", "fresh: .*", "A typed rate is no longer scaled to the batch. Stored runs keep theirs."
-    ),
-    Accepted("combination-10", "fresh: .*", "Gossip takes longer steps with Adagrad. Stored runs keep their rule."),
     Accepted(
         "combination-03",
         "fresh: trained predictions",

@@ -12,8 +12,8 @@ from pathlib import Path
 
 from deadlines import LIMIT
 
-LAST, LAST_COMMIT = "0.8.0", "73879941"
-"""The last release, which is the default of the old side."""
+LAST = "897aad85"
+"""The commit whose manual and results are kept, which is the default of the old side."""
 
 ROOT = Path(__file__).parents[2]
 BUILD = ROOT / "build/release"
@@ -30,13 +30,13 @@ def git(*arguments):
 
 
 def find_commit(name):
-    """Return the full hash of a release or a commit. Raise `MissingHistory` if git does not have it."""
+    """Return the full hash of a commit. Raise `MissingHistory` if git does not have it."""
     if not (ROOT / ".git").exists() or not shutil.which("git"):
         raise MissingHistory(f"the comparison with {name} needs git and its history: run it in a `git clone`")
     try:
-        return git("rev-parse", "--verify", f"{LAST_COMMIT if name == LAST else name}^{{commit}}").decode().strip()
+        return git("rev-parse", "--verify", f"{name}^{{commit}}").decode().strip()
     except subprocess.CalledProcessError:
-        remedy = f"run `git fetch --unshallow` in a shallow clone, or name a commit or {LAST}"
+        remedy = "run `git fetch --unshallow` in a shallow clone, or name a commit"
         raise MissingHistory(f"the history of git lacks {name}: {remedy}") from None
 
 

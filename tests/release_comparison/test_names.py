@@ -17,7 +17,7 @@ pytestmark = pytest.mark.release
 OF_OTHER_PROGRAMS = set()
 """The options of benchmarks, pytest, sbatch and llama.cpp that the last release's manual showed."""
 
-NO_LONGER_NEEDED = {"MPITRAIN_SHARE_GPU"}
+NO_LONGER_NEEDED = set()
 """A program may still set these. The changelog names each."""
 
 

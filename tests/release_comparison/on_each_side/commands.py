@@ -2,6 +2,7 @@
 
 import json
 import subprocess
+from itertools import pairwise
 from pathlib import Path
 
 import numpy as np
@@ -29,6 +30,12 @@ def on_real_ranks(ranks, program):
 def train(*options, ranks=1):
     """Train two steps into the folder "run", on virtual ranks. Resume a stored run for one more step."""
     launch = ["--virtual", ranks] if ranks > 1 else []
+    if "--join" in options:  # which names the folder, and continues its run
+        options = ["run" if before == "--join" else one for before, one in pairwise(["", *options])]
+        command("train", *options, "--steps", 2, *launch)
+        if not is_stored():  # the batches of a later member depend on its random name
+            observe_loaded_run()  # a joined run has a summary only at its end
+        return
     if is_stored():
         command("train", "--resume", "run", "--steps", 3, *launch)
     else:
