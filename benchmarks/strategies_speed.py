@@ -14,12 +14,19 @@ simulated, with one rank each. The sizes are those of the model.
 
                  2 ranks of one node, 7.5 MB  2 hosts at 1 Gb/s, 7.5 MB  4 hosts at 200 Mb/s, 0.4 MB
     no exchange                            1
-    sync                                1.08                          1                            1
-    gossip                              1.44                       1.03                         0.71
-    dpsgd                               1.20                       1.02                         1.28
-    sgp                                 1.16                       1.00                         0.74
-    adpsgd                              1.20                       1.16                         0.42
-    server                              1.75                       1.57                         1.34
+    sync                                1.18                          1                            1
+    gossip                              1.64                       1.03                         0.71
+    dpsgd                               1.39                       1.02                         1.28
+    sgp                                 1.36                       1.00                         0.74
+    adpsgd                              1.29                       1.16                         0.42
+    server                              1.70                       1.57                         1.34
+
+A step of gossip over one of `ring` on those 2 ranks, in one job each, by --hidden and --batch:
+
+    --optimiser    128; 32    600 300; 128    1024 1024; 64
+    sgd               1.36            1.27             1.23
+    adamw             2.11            1.62             1.93
+    lion              1.65            1.58             1.76
 
 If one of two hosts is 50 ms late in each step, adpsgd and server let the other take 7 to 35 times as many steps with
 the small model, and 3 to 9 times with the large one.

@@ -107,7 +107,7 @@ def test_the_command_line_wins_over_the_file_and_the_file_over_defaults(mpitrain
         "shard", "slow", "stall-abort", "trace", "tuning", "virtual", "augment", "categories", "dates", "decimal",
         "encoding", "header", "ignore", "image-size", "inputs", "numbers", "separator", "sheet", "target", "tokenizer",
         "keep-rows", "lora-alpha", "lora-modules", "lead", "history", "rollout", "loss", "axes", "graphs",
-        "missing", "serial-dates", "token-bits", "latency", "bandwidth", "topology", "non-iid",
+        "missing", "serial-dates", "token-bits", "latency", "bandwidth", "topology", "non-iid", "replica-weights",
         "layers", "width", "heads", "schedule-steps", "eval-samples", "min-lr", "betas",
     }  # fmt: skip
 

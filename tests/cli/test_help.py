@@ -10,7 +10,7 @@ from mpitrain.collectives.catalogue import CATALOGUE
 from mpitrain.parallel.strategies.catalogue import STRATEGIES
 from mpitrain.training.description.options import OPTIONS
 
-PUBLIC = {flag(name) for name in OPTIONS} - {"--chosen"} | {"--config", "--resume", "--folder", "--preflight"}
+PUBLIC = {flag(name) for name in OPTIONS} - {"--chosen"} | {"--config", "--resume", "--folder", "--preflight", "--join"}
 
 
 def options_in(page):

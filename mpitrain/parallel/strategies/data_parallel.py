@@ -36,6 +36,7 @@ class DataParallel(BucketedStrategy):
     """
 
     collectives = ("allreduce",)
+    _is_summed = False  # the header has all sums of this step
 
     def __init__(
         self,
@@ -58,8 +59,23 @@ class DataParallel(BucketedStrategy):
             self._solo = world
         self.hold(updating, seed, dtype)
 
+    def passed(self, loss_sum: Any, score_sum: Any) -> None:
+        """Keep the sums for `step`, if there is no other rank and nobody observes the collectives."""
+        if self._solo is None or self._solo.progress.observers:
+            super().passed(loss_sum, score_sum)
+        else:
+            self.header[0] = loss_sum  # which rounds them as on several ranks
+            self.header[1] = score_sum
+            self._is_summed = True
+
+    def begin(self, step: int) -> None:
+        self._is_summed = False  # an error may have ended the last step
+
     def exchange_gradients(self) -> Exchanged:
-        return self.finish()
+        if not self._is_summed:
+            return self.finish()
+        now = self.world.now()
+        return Exchanged(self.header.item(0), self.header.item(1), 0.0, now, now, self.asked)
 
     def step(self, lr: float) -> tuple[Exchanged, bool]:
         exchanged = self.exchange_gradients()

@@ -514,6 +514,19 @@ class Batches:
         step, number = divmod(place, self.microbatches)
         return self._read_samples(self.dealt(step, number).samples, step)
 
+    def take_only(self, step: int, places: range) -> tuple[np.ndarray, Batch]:
+        """Do as `dealt` and `take` for a step's one `fixed` microbatch, at these `places` of the global batch."""
+        own = self._samples_at(step, places)
+        began = self.mesh.world.now()
+        batch = self._read_samples(own, step) if self._ahead is None and not self._put_back else self._take(step, 0)
+        self._taken[step, 0] = batch
+        self.waits.append((began, self.mesh.world.now()))
+        return own, batch
+
+    def places_of(self, count: int) -> range:
+        """Return the places of this rank's samples in a global batch of `count`, if that is one microbatch."""
+        return self.dealing.cut(count, 0, 1, *self._trains_as)[0]
+
     def _read_samples(self, own: np.ndarray, step: int) -> Batch:
         samples, epoch = self._source, self._place_of(step)[0]
         drawn = hasattr(type(samples), "batch_of_epoch")  # such as masked words, which are new in each epoch

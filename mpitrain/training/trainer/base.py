@@ -151,7 +151,7 @@ class BaseTrainer(FixedArguments, ABC):
         for name, learner in self.bound_learners.items():
             if learner.update.loss_scale is None or not learner.learns:
                 continue
-            own = np.array([learner._has_updated, learner.update.skipped], np.int64)
+            own = np.array([learner.has_updated, learner.update.skipped], np.int64)
             updated, skipped = self.world.allreduce(own, "max" if self.pace is None else "sum").tolist()
             if skipped and not updated and (self._first_step == 0 or skipped >= self.done):
                 whose = f" of {name}" if name else ""

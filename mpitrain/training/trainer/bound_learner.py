@@ -82,7 +82,7 @@ class BoundLearner(LearnerState):
         self.largest_at_start = largest_magnitude(self.strategy.masters)
         self.squares_at_start = squared_norm(self.strategy.masters)
         self.first_loss = math.nan
-        self._has_updated = False  # in this process
+        self.has_updated = False  # in this process
         self.unused = None
         if self.replica.terms.has_modules:
             from mpitrain.training.trainer.unused import UnusedParameters
@@ -223,7 +223,7 @@ class BoundLearner(LearnerState):
             return False
         if math.isnan(self.first_loss) and math.isfinite(loss):
             self.first_loss = loss
-        self._has_updated |= updated
+        self.has_updated |= updated
         may_overflow = self.update.loss_scale is not None and self.update.scale >= LEAST_SCALE
         if not math.isfinite(loss) or updated or may_overflow:
             return not math.isfinite(loss)
@@ -232,7 +232,7 @@ class BoundLearner(LearnerState):
 
     def has_skipped_all(self, done: int) -> bool:
         """Return whether the run ends when so many steps are `done`, and the scale of the loss has skipped each."""
-        return not self._has_updated and self.update.skipped >= done == self.batches.last
+        return not self.has_updated and self.update.skipped >= done == self.batches.last
 
     def close(self) -> None:
         """Free the learner's shared memory and plans. A second call does nothing."""

@@ -50,12 +50,14 @@ class ReplayedSteps(Executor):
         passes = self.passes
         replica = passes.replica
         latest = self._replay.take_latest()
-        if latest is None or self.batches.count(step.number) != self.batches.global_batch:
+        if latest is None or self.between.sits_out or self.batches.count(step.number) != self.batches.global_batch:
             return
         self._kept, self._forms, self._scale = latest
         self._unchecked = self._kept.unchecked
         self._settings = self._replay.guard.settings
-        size = len(self.batches.dealt(step.number, 0).samples)
+        self._places = self.batches.places_of(self.batches.global_batch)
+        self._counted = step.counted
+        size = len(self._places)
         self._flops = (replica.flops(0, back=False) + sum(replica.unit_flops.values())) * size
         self._batch = list[Batch]()
         loss = partial(_loss, replica, self._batch, self._scale, self.batches.predictions)
@@ -77,7 +79,10 @@ class ReplayedSteps(Executor):
         return passes.is_undisturbed or not (self.sees_all_changes and guard.changed())
 
     def run_passes(self, step: Step) -> None:
-        if self.between.sits_out or self.passes.scale(step.counted) != self._scale or not self._replays(step):
+        is_full = step.counted == self._counted and (
+            not self.strategy.of_own_samples or self.batches.count(step.number) == self.batches.global_batch
+        )
+        if not is_full or self.passes.scale(step.counted) != self._scale or not self._replays(step):
             super().run_passes(step)
             self.note_step(step)
 
@@ -85,7 +90,7 @@ class ReplayedSteps(Executor):
         """Replay the passes, and return True; unless the batch has another form, or the program has changed a layer."""
         passes = self.passes
         replica = passes.replica
-        batch = self.batches.take(step.number, 0)
+        samples, batch = self.batches.take_only(step.number, self._places)
         x = replica.place(batch.inputs)
         arrays = [x] if type(x) is np.ndarray else flattened(x)[0]
         if replica.objective.is_taped:
@@ -99,7 +104,7 @@ class ReplayedSteps(Executor):
         self._batch[:] = (batch,)
         replica.terms.begin()
         overlaps = self._microbatch.finished is not None
-        inputs = [*arrays, step.number, self.batches.dealt(step.number, 0).samples]
+        inputs = [*arrays, step.number, samples]
         sums = self._replay.run_one(self._kept, self._microbatch, inputs, self.strategy.scored if overlaps else None)
         passes.note_replay(sums, self._flops)
         if not overlaps:
