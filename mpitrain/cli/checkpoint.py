@@ -15,7 +15,6 @@ from mpitrain.base.messages.log import logger
 from mpitrain.base.messages.sizes import format_size
 from mpitrain.cli.runs import newest_run
 from mpitrain.data.samples.scaling import Scaling
-from mpitrain.data.samples.schema import feature_names
 from mpitrain.data.wording import listed
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
@@ -179,7 +178,7 @@ def _export_onnx(run: Path, output: Path, best: bool) -> int:
     annotate(model, scaling=Scaling.of(saved.form, saved.schema))
     print(f"{output}: {export_onnx(model, random_samples(saved.form, saved.schema.forecast), output)}")
     if saved.schema.kind == "features" and saved.schema.columns:
-        print(one_line(f"the input has, in this order: {listed(feature_names(saved.schema.columns), 20)}"))
+        print(one_line(f"the input has, in this order: {listed(saved.schema.feature_names(), 20)}"))
     return 0
 
 

@@ -16,7 +16,8 @@ from mpitrain.data.account import account_of
 from mpitrain.data.catalogue import notes_of
 from mpitrain.data.samples.forecast import Forecast, Variable, duration_text
 from mpitrain.data.samples.protocols import sides_of
-from mpitrain.data.samples.schema import Column, Schema
+from mpitrain.data.samples.schema import Schema
+from mpitrain.data.samples.table_keys import Column
 from mpitrain.data.wording import counted, listed
 from mpitrain.errors import UsageError
 from mpitrain.training.command.config import Config
@@ -104,9 +105,9 @@ def describe(samples: DescribedSamples) -> list[tuple[str, str]]:
         lines += [("", f"  and {len(schema.columns) - len(shown):,} more")] * (len(schema.columns) > len(shown))
     name = f"{', '.join(schema.targets)}: " * bool(schema.targets)
     name += f"for each {schema.labelled}, " * (schema.labelled != "sample")
-    if schema._task and schema._task.learnt:
+    if schema.task_record and schema.task_record.learnt:
         letters = f"; letters: {' '.join(schema.classes)}" * bool(schema.classes)
-        lines.append(("target", f"{name}{schema._task.learnt}{letters}"))
+        lines.append(("target", f"{name}{schema.task_record.learnt}{letters}"))
     elif schema.classes:
         counts = listed(
             (f"{one} ({count:,})" for one, count in zip(schema.classes, report.class_counts, strict=True)), 20

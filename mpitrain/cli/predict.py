@@ -146,8 +146,8 @@ class Reading(NamedTuple):
     def in_own_unit(self, outputs: np.ndarray, part: slice) -> np.ndarray:
         """Return the network's outputs for some of the samples as predictions."""
         outputs = Scaling.of(None, self.schema).outputs(outputs)
-        if self.schema._missing_with:
-            outputs = self.schema._masked(self.samples.test_inputs[part], outputs)
+        if self.schema.mask_channels:
+            outputs = self.schema.masked(self.samples.test_inputs[part], outputs)
         return np.flip(outputs, self.samples.report.turned) if self.schema.per_position else outputs
 
 

@@ -98,7 +98,7 @@ def test_a_run_of_0_6_0_keeps_its_split(tmp_path, options, names):
     samples = load(save(tmp_path, **{name: numbered(12 * at) for at, name in enumerate(names)}), **options)
     old, own = (
         reader_of(samples)[0](schema=schema, purpose="train")
-        for schema in (replace(samples.schema, _field_rules=0), samples.schema)
+        for schema in (replace(samples.schema, field_rules=0), samples.schema)
     )
     assert max(steps_in(old.train_inputs)) > 12 > max(steps_in(own.train_inputs))
 
@@ -362,7 +362,7 @@ def test_dates_are_found_by_their_type_and_shown_as_dates(tmp_path):
     path = save(tmp_path, a=waves().drop_vars("time").assign(dates=("time", dates))) / "a.nc"
     samples = load(path, **LEAD)
     assert samples.schema.forecast.lead_time() == "6 hours" and "after the time 2005-01-03 06:00:00:" in said(samples)
-    old = replace(samples.schema, _field_rules=0, forecast=replace(samples.schema.forecast, step=1, step_unit="steps"))
+    old = replace(samples.schema, field_rules=0, forecast=replace(samples.schema.forecast, step=1, step_unit="steps"))
     assert (load(path, schema=samples.schema).test_count, load(path, schema=old).test_count) == (22, 23)
 
 

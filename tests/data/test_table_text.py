@@ -16,7 +16,7 @@ from mpitrain.data.readers.tables import delimited, lines
 from mpitrain.data.readers.tables.cells import as_coded
 from mpitrain.data.readers.tables.csv_cells import Piece
 from mpitrain.data.readers.tables.layout import Layout
-from mpitrain.data.samples.schema import Column
+from mpitrain.data.samples.table_keys import Column
 
 NAMES = ["x", "y", "z", "energy"]
 NUMBERS = np.random.default_rng(0).normal(size=(120, 4)).round(3)

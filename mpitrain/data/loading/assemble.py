@@ -75,7 +75,7 @@ def assemble(request: Request, found: Found) -> Labelled:
             targets = _both(parts[0])[1]
             choose = partial(tenth_of_each_class, targets, len(counts))
             together, judged = split_with_copies(request, found.identity, found.cells, targets, choose)
-            found = found._replace(schema=replace(found.schema, _judged_rows=judged))
+            found = found._replace(schema=replace(found.schema, judged_rows=judged))
             if together is not None:
                 split, how = together, f"{how}; copies of a row stay together"
         if (dates := _varying_dates(request, parts)) is not None:

@@ -39,7 +39,7 @@ def split_with_copies(
     Also return by how many rows the table is judged, for its schema; 0 if its equal rows are no copies.
     """
     count = len(inputs)
-    judged = count * (count <= MOST_ROWS) if request.schema is None else min(count, request.schema._judged_rows)
+    judged = count * (count <= MOST_ROWS) if request.schema is None else min(count, request.schema.judged_rows)
     if not judged:
         return None, 0
 

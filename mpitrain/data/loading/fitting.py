@@ -43,7 +43,7 @@ def check_task(request: Request, found: Schema) -> None:
     """Raise `UsageError` if a pretrained model's task or files do not serve for the data that were `found`."""
     model = request.options.preprocessing
     wanted = DATA_TASKS.get(model.task if model else "")
-    if wanted is not None and found._task is not wanted:
+    if wanted is not None and found.task_record is not wanted:
         raise UsageError(f"{request.path}: expected {wanted.needs}, since the model has the task {wanted.name}")
     is_models = request.options.tokenizer is None and (found.tokenizer or found.kind not in ("text", "texts"))
     uses = (found.task, "chats" if found.dialogue else "", "inputs" if is_models else "")

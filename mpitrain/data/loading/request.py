@@ -11,8 +11,8 @@ from mpitrain.data.loading.team import Team
 from mpitrain.data.samples.preprocessing import KINDS_TAKEN, Preprocessing, Takes
 from mpitrain.data.samples.protocols import SampleKind
 from mpitrain.data.samples.report import Keys, Report
-from mpitrain.data.samples.roles import Roles
 from mpitrain.data.samples.schema import Schema
+from mpitrain.data.samples.table_keys import Roles
 from mpitrain.data.tasks import DATA_TASKS, DataTask
 from mpitrain.errors import UsageError
 
@@ -89,7 +89,7 @@ class Request:
     @property
     def field_rules(self) -> int:
         """`FIELD_RULES`, or 0 for a run or an edition that is older."""
-        return FIELD_RULES * (self.rules.edition >= 3) if self.schema is None else self.schema._field_rules
+        return FIELD_RULES * (self.rules.edition >= 3) if self.schema is None else self.schema.field_rules
 
     @property
     def kinds(self) -> tuple[SampleKind, ...]:
@@ -122,7 +122,7 @@ class Request:
     def possible_tasks(self) -> list[tuple[DataTask, bool]]:
         """Return the tasks that the data may be for, each with whether it is asked for. A run allows only its own."""
         tasks = [task for task in DATA_TASKS.values() if task.takes == self.takes and self.rules.checks_task]
-        return [(task, task.name == self.task) for task in tasks if self.schema is None or task is self.schema._task]
+        return [(task, task.name == self.task) for task in tasks if self.schema is None or task.name == self.task]
 
     def sequence(self, default: int) -> int:
         """Return --sequence, or else `default` tokens. Raise `UsageError` for more than the model has positions for."""

@@ -57,8 +57,8 @@ from mpitrain.data.readers.tables.cells import (
     is_missing,
     number_text,
 )
-from mpitrain.data.samples.axes import FieldAxes
 from mpitrain.data.samples.batch import IGNORED
+from mpitrain.data.samples.field_keys import FieldAxes
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.data.samples.protocols import Converted, Picked, Rows, SampleKind, Stacked, bands, described, sides_of
 from mpitrain.data.samples.report import Grid
@@ -193,7 +193,7 @@ def _samples(request: Request, files: OneFile | JoinedFiles) -> Labelled:
         False,
     )
     if roles is not None or isinstance(files, JoinedFiles):
-        schema = replace(schema, _field_rules=request.field_rules)
+        schema = replace(schema, field_rules=request.field_rules)
     if target is not None:
         by_name = {part[target]: rows[target] for part, rows in zip(names, opened, strict=True)}
         parts, classes, per_position, has_gaps = _with_targets(request, target, by_name, parts)
@@ -229,9 +229,7 @@ def _named_axes(
         axes = list(files.store.axes(name) or [""] * len(rows[base].shape))
         numbered = [axis for axis in names_of_axes([""] * (len(axes) + len(labels[1]) - 1)) if axis not in labels[1]]
         sides[base] = dict(zip(axes[1:] if all(axes[1:]) else numbered, rows[base].shape[1:], strict=False))
-        is_known = (
-            all(axes) or request.options.axes or (request.schema and (request.schema.field_axes or FieldAxes()).axes)
-        )
+        is_known = all(axes) or request.options.axes or (request.schema and request.schema.known_axes.axes)
         if len(sides[base]) != len(axes) - 1 or (base in inputs and not is_known):
             return None
     return NamedAxes(request, *labels, sides, inputs, files.main, {base: files.arrays(part[base]) for base in part})

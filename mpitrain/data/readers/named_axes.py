@@ -22,7 +22,7 @@ from mpitrain.data.readers.simulations.axis_roles import (
 from mpitrain.data.readers.simulations.file_sets import File, FileArray
 from mpitrain.data.readers.simulations.units import units_differ
 from mpitrain.data.readers.simulations.variables import check_levels, field_axes
-from mpitrain.data.samples.axes import Axis, FieldAxes
+from mpitrain.data.samples.field_keys import Axis, FieldAxes
 from mpitrain.data.samples.protocols import Converted, Rows, SampleKind
 from mpitrain.data.wording import listed
 from mpitrain.errors import UsageError

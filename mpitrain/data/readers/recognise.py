@@ -112,7 +112,7 @@ def recognise(request: Request) -> str:
     for task, is_wanted in request.possible_tasks():
         if task.recognise and (found := function_named(task.recognise)(request, is_wanted)):
             return str(found)
-    path, run = request.path, request.schema and request.schema._task
+    path, run = request.path, request.schema and request.schema.task_record
     found = _of_folder(request) if path.is_dir() else _of_file(request, path)
     if found == "npy" and _are_shards(request, [path / name for name in islice(files_of(path), LOOKED_AT)]):
         found = "tokens"

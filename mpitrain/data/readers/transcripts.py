@@ -30,7 +30,8 @@ from mpitrain.data.samples.letters import Speller, is_sign, transcribed
 from mpitrain.data.samples.preprocessing import BLANK, SPACE, UNKNOWN, for_schema
 from mpitrain.data.samples.protocols import Counted, Indices, Rows, SampleKind
 from mpitrain.data.samples.report import Keys, Predictions, Report
-from mpitrain.data.samples.schema import Column, Schema
+from mpitrain.data.samples.schema import Schema
+from mpitrain.data.samples.table_keys import Column
 from mpitrain.data.text.sequences import split
 from mpitrain.data.wording import counted, find_name, listed, shortened
 from mpitrain.errors import UsageError
@@ -166,7 +167,7 @@ def _transcript_columns(table: "Table") -> list[str]:
     """Return the columns of a table that have the paths of sounds and their texts. To predict, it is one column."""
     request, schema = table.request, table.request.schema
     given = table.resolved("--inputs", request.options.inputs), table.resolved("--target", request.options.target)
-    known = [[column.name for column in schema.columns], schema.targets] if schema else [(), ()]
+    known = [schema.column_names, schema.targets] if schema else [(), ()]
     files, texts = (
         chosen or [found for name in (*run, *usual) if (found := find_name(name, table.names))]
         for chosen, run, usual in zip(given, known, (FILE_NAMES, TEXT_NAMES), strict=True)

@@ -54,4 +54,4 @@ class Forecasts(Labelled):
         scales = Statistics(np.array(self.schema.target_mean), np.array(self.schema.target_deviation))
         inputs = Scaling(self.statistics, None, len(self.shape), self.schema).normalised(rows)
         pair = inputs, scales.normalised(targets, gaps=True)
-        return pair if self.complete else Batch(*pair, target_mask=self.schema._masked(rows, ~np.isnan(targets), False))
+        return pair if self.complete else Batch(*pair, target_mask=self.schema.masked(rows, ~np.isnan(targets), False))

@@ -10,7 +10,7 @@ A forcing is a varying input that is no target. For a rollout, the inputs go on 
 """
 
 import re
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -99,13 +99,9 @@ class Forecast:
         step, unit = (self.months, "months") if self.months else (self.step, self.step_unit)
         return duration_text(predictions * self.lead * step, unit)
 
-    def to_dict(self) -> dict[str, Any]:
-        """Return the fields, for JSON."""
-        return asdict(self)
-
     @classmethod
     def from_dict(cls, content: dict[str, Any]) -> "Forecast":
-        """Return the forecast of `content`, which is `to_dict` after a way through JSON."""
+        """Return the forecast of `content`, which is `dataclasses.asdict` of it after a way through JSON."""
         fields: dict[str, Any] = dict(content, changes=tuple(content.get("changes", ())))
         fields["step_unit"] = _without_brackets(content.get("step_unit", cls.step_unit))
         for key in ("varying", "constants", "targets"):

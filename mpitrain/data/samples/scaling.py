@@ -1,15 +1,17 @@
 """How the data of a run were scaled: so that `predict` takes inputs, and gives outputs, in their own units."""
 
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.data.samples.forecast import Forecast
 from mpitrain.data.samples.normalise import Statistics
 from mpitrain.data.samples.protocols import Form
 from mpitrain.data.samples.schema import Schema
 from mpitrain.errors import UsageError
 from mpitrain.ops.tape.traced import flattened
+
+if TYPE_CHECKING:
+    from mpitrain.data.samples.forecast import Forecast
 
 
 class Scaling(NamedTuple):
@@ -32,15 +34,15 @@ class Scaling(NamedTuple):
         return scaling._replace(schema=schema)
 
     @property
-    def forecast(self) -> Forecast | None:
+    def forecast(self) -> "Forecast | None":
         """What the data say of their steps, if they are a forecast."""
         return None if self.schema is None else self.schema.forecast
 
     def masked(self, raw: Any, outputs: Any) -> Any:
         """Return the outputs for some `raw` inputs; if they are fields, with NaN where nothing is predicted."""
-        if self.schema is None or getattr(outputs, "shape", ())[-1:] != (len(self.schema._missing_with),):
+        if self.schema is None or getattr(outputs, "shape", ())[-1:] != (len(self.schema.mask_channels),):
             return outputs
-        return self.schema._masked(raw, outputs) if not isinstance(raw, tuple) else outputs
+        return self.schema.masked(raw, outputs) if not isinstance(raw, tuple) else outputs
 
     def for_channels(self, channels: int) -> Statistics:
         """Return the statistics of inputs with so many channels: those of one step, or of a rollout with forcings."""

@@ -24,7 +24,8 @@ from mpitrain.data.loading.cache import Draft
 from mpitrain.data.loading.request import Request
 from mpitrain.data.samples.batch import IGNORED, Batch
 from mpitrain.data.samples.preprocessing import Preprocessing, for_schema
-from mpitrain.data.samples.schema import Column, Schema
+from mpitrain.data.samples.schema import Schema
+from mpitrain.data.samples.table_keys import Column
 from mpitrain.data.text.chat_checks import checked
 from mpitrain.data.text.chat_records import ChatColumns, as_in_json, chat_of, with_plain_line_ends
 from mpitrain.data.text.chat_template import Chat, ChatTemplate, Remark, Sample, plain_sample
@@ -69,7 +70,7 @@ def chat_columns(table: "Table") -> ChatColumns | None:
         table.resolved("--target", request.options.target),
     )
     if schema is not None and not inputs and not targets:
-        known = [column.name for column in schema.columns], list(schema.targets)
+        known = schema.column_names, list(schema.targets)
         if all(table.has(name) for names in known for name in names):
             inputs, targets = ([find_name(name, table.names) or name for name in names] for names in known)
     ignored = table.resolved("--ignore", request.options.ignore)

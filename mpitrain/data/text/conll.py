@@ -18,7 +18,7 @@ from mpitrain.data.loading.folders import ending, in_parts, note_others, walk
 from mpitrain.data.loading.request import Request
 from mpitrain.data.parsing.text_files import head_of, lines_of, text_of_head
 from mpitrain.data.samples.entities import ENTITY_TAG
-from mpitrain.data.samples.roles import Roles
+from mpitrain.data.samples.table_keys import Roles
 from mpitrain.data.text.sequences import Piece, Row
 from mpitrain.data.text.tags import COMMENTS_BY_TAGS, TaggedTexts, read_tagged
 from mpitrain.data.wording import counted, resolved, shortened

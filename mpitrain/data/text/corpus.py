@@ -47,7 +47,8 @@ from mpitrain.data.readers.npy_files import open_npy
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.data.samples.preprocessing import for_schema
 from mpitrain.data.samples.protocols import Converted, Rows
-from mpitrain.data.samples.schema import Column, Schema
+from mpitrain.data.samples.schema import Schema
+from mpitrain.data.samples.table_keys import Column
 from mpitrain.data.text.syntax import BINARY, JSON, NUMBERS, TABLE, syntax_of
 from mpitrain.data.text.token_files import TokenFiles, TokenLayout, series_of, token_layouts
 from mpitrain.data.text.tokenizer import Bytes, ModelTokenizer, tokenizer_for

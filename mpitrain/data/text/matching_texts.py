@@ -19,8 +19,9 @@ from mpitrain.data.loading.request import Request
 from mpitrain.data.parsing.text_files import lines_of
 from mpitrain.data.samples.batch import SAME_TEXT, Batch, packed_targets
 from mpitrain.data.samples.preprocessing import LONGEST_TEXT, for_schema
-from mpitrain.data.samples.schema import Column, Schema
+from mpitrain.data.samples.schema import Schema
 from mpitrain.data.samples.shuffle import epoch_order
+from mpitrain.data.samples.table_keys import Column
 from mpitrain.data.text.chat_records import parsed
 from mpitrain.data.text.corpus import identity_of
 from mpitrain.data.text.sequences import (

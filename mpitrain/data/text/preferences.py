@@ -14,7 +14,8 @@ import numpy as np
 
 from mpitrain.data.samples.batch import IGNORED, Batch, packed_targets
 from mpitrain.data.samples.preprocessing import for_schema
-from mpitrain.data.samples.schema import Column, Schema
+from mpitrain.data.samples.schema import Schema
+from mpitrain.data.samples.table_keys import Column
 from mpitrain.data.text.chat_records import ChatColumns
 from mpitrain.data.text.chats import LONGEST, ChatEncoder, for_chats
 from mpitrain.data.text.corpus import identity_of

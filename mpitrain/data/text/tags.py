@@ -24,7 +24,8 @@ from mpitrain.data.samples.batch import IGNORED, Batch
 from mpitrain.data.samples.entities import marks_entities
 from mpitrain.data.samples.preprocessing import LONGEST_TEXT, for_schema
 from mpitrain.data.samples.report import Keys, Predictions, likeliest
-from mpitrain.data.samples.schema import Column, Schema
+from mpitrain.data.samples.schema import Schema
+from mpitrain.data.samples.table_keys import Column
 from mpitrain.data.text.chat_records import parsed
 from mpitrain.data.text.corpus import identity_of
 from mpitrain.data.text.sequences import (
@@ -75,7 +76,7 @@ def _tag_columns(table: "Table") -> list[str]:
     words = table.resolved("--inputs", request.options.inputs)
     tags = table.resolved("--target", request.options.target)
     ignored = table.resolved("--ignore", request.options.ignore)
-    known = [[column.name for column in schema.columns], schema.targets] if schema else [(), ()]
+    known = [schema.column_names, schema.targets] if schema else [(), ()]
     words, tags = (
         given or [found for name in (*run, *usual) if (found := find_name(name, table.names)) and found not in ignored]
         for given, run, usual in zip((words, tags), known, (WORD_NAMES, TAG_NAMES), strict=True)

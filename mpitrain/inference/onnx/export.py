@@ -3,6 +3,7 @@
 import json
 import os
 from collections.abc import Mapping
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -18,7 +19,6 @@ from mpitrain.data.samples.forecast import Forecast
 from mpitrain.data.samples.normalise import HUGE, Statistics
 from mpitrain.data.samples.protocols import Form
 from mpitrain.data.samples.scaling import Scaling
-from mpitrain.data.samples.schema import feature_names
 from mpitrain.errors import UsageError
 from mpitrain.inference.onnx import functions as functions  # which fills the table
 from mpitrain.inference.onnx.array import Recorded, value_of
@@ -247,10 +247,8 @@ def _metadata(scaling: Scaling) -> dict[str, str]:
     if (schema := scaling.schema) is None:
         return {}
     about = {key: text for key, text in metadata_of(schema).items() if key not in INSIDE}
-    names = feature_names(schema.columns) if schema.kind == "features" and schema.columns else list(schema.inputs)
-    if schema.forecast is not None:
-        names = [schema.forecast.channels[channel].name for channel in schema.forecast.rollout_channels]
-    more = {"inputs": names, "axes": schema.axes, "forecast": schema.forecast and schema.forecast.to_dict()}
+    names = schema.feature_names() if schema.kind == "features" and schema.columns else schema.input_names
+    more = {"inputs": names, "axes": schema.axes, "forecast": schema.forecast and asdict(schema.forecast)}
     return about | {key: json.dumps(value) for key, value in more.items()}
 
 

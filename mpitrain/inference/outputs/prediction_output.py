@@ -98,7 +98,7 @@ def _liked(logits: np.ndarray) -> np.ndarray:
 def check_format(output: Path, schema: Schema) -> None:
     """Raise `UsageError` if the predictions for data of a `schema` cannot have the format that a name asks for."""
     ending = output.suffix.lower()
-    if schema._task and schema._task.predictions and ending not in WRITERS:
+    if schema.task_record and schema.task_record.predictions and ending not in WRITERS:
         raise UsageError(f"--output {output}: expected a table for {schema.task}: {', '.join(WRITERS)}")
     if ending in netcdf_output.ENDINGS and (schema.task or schema.kind == "table"):
         raise UsageError(f"--output {output}: expected a table or .npy for this run, since NetCDF is for fields")
@@ -111,12 +111,12 @@ def check_format(output: Path, schema: Schema) -> None:
 def show(answers: Answers, samples: Any, blocks: Blocks, output: Path | None, names_files: bool) -> None:
     """Print the predictions for some samples, or write them to `output`. A line `names_files` of a folder."""
     schema, keys = answers.schema, samples.report.keys
-    if schema._task and schema._task.predictions:
-        found = function_named(schema._task.predictions)(schema, samples, chain.from_iterable(blocks))
+    if schema.task_record and schema.task_record.predictions:
+        found = function_named(schema.task_record.predictions)(schema, samples, chain.from_iterable(blocks))
         _show_sequences(keys, found, output)
         return
     positions = samples.shape[:-1] if schema.per_position else ()
-    rollout = () if schema.forecast is None or schema.forecast.rollout == 1 else (schema.forecast.rollout,)
+    rollout = () if schema.rollout == 1 else (schema.rollout,)
     if output is None and positions:
         for sample in chain.from_iterable(blocks):
             print(" ".join(map(answers.line, answers.texts(sample))))

@@ -14,7 +14,6 @@ from mpitrain.data.samples.adapters import DatasetSamples
 from mpitrain.data.samples.batch import as_batch
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.data.samples.report import Report
-from mpitrain.data.samples.schema import feature_names
 from mpitrain.engines.agreement import agreed, from_rank_0
 from mpitrain.errors import UsageError
 from mpitrain.nn.program_state import Generators, reachable
@@ -153,9 +152,7 @@ def with_earlier(split: Mapping[str, Any]) -> list[dict[str, Any]]:
 def _names_of_features(samples: Any) -> list[str]:
     """Return the names of a table's input features; an empty list for other samples."""
     schema = samples.schema if isinstance(samples, Labelled) else None
-    if schema is None or schema.kind != "features" or not schema.columns:
-        return []
-    names = feature_names(schema.columns)
+    names = schema.feature_names() if schema is not None and schema.kind == "features" else []
     return names if names and samples._sources[2].shape[1:] == (len(names),) else []
 
 

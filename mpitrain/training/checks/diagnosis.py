@@ -266,13 +266,6 @@ def _describe_data(place: DataPlace, sample: str, schema: Schema | None) -> str:
     who = f"a {sample}" if place.sample is None else f"{sample} {place.sample}"
     if place.column is None:
         return f"{who}, its {place.role}"
-    names = [] if schema is None else _column_names(schema, place.role)
-    column = repr(names[place.column]) if len(names) == place.columns else f"column {place.column}"
+    names = schema and (schema.column_names or schema.input_names if place.role == "inputs" else schema.targets)
+    column = repr(names[place.column]) if names and len(names) == place.columns else f"column {place.column}"
     return f"{who}, {column} of its {place.role}"
-
-
-def _column_names(schema: Schema, role: str) -> list[str]:
-    if schema.forecast is not None:
-        inputs = [schema.forecast.channels[channel] for channel in schema.forecast.rollout_channels]
-        return [one.name for one in (inputs if role == "inputs" else schema.forecast.targets)]
-    return list(([one.name for one in schema.columns] or schema.inputs) if role == "inputs" else schema.targets)

@@ -137,7 +137,7 @@ class TaskTraits(NamedTuple):
             positionwise=task.positionwise or loss.is_built_in,
             whole_batch=loss.sees_whole_batch,
             is_taped=loss.is_taped,
-            rollout=schema.forecast.rollout if schema and schema.forecast else 1,
+            rollout=schema.rollout if schema else 1,
         )
 
 

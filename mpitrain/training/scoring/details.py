@@ -7,17 +7,19 @@ predicted, is None. In the macro means it counts as 0, as in `classification_rep
 
 import math
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from mpitrain.data.samples.batch import Batch, counted_targets
-from mpitrain.data.samples.forecast import Forecast
 from mpitrain.data.samples.normalise import ROUNDING
 from mpitrain.data.samples.scaling import Scaling
 from mpitrain.data.samples.schema import Schema
 from mpitrain.models.task import Score
 from mpitrain.training.scoring.tallies import MOST_CLASSES, NO_FIELD, Classes, Numbers, Tally, Tokens
+
+if TYPE_CHECKING:
+    from mpitrain.data.samples.forecast import Forecast
 
 Details = dict[str, Any]
 
@@ -165,7 +167,7 @@ def with_forecast(
     return (details or {}) | {"forecast": _plain(own)}
 
 
-def _picture(forecast: Forecast, batch: Batch, output: np.ndarray, scaling: Scaling) -> Details | None:
+def _picture(forecast: "Forecast", batch: Batch, output: np.ndarray, scaling: Scaling) -> Details | None:
     """Return truth and prediction of the first target at the last lead time, at a few evenly spaced pixels.
 
     A volume gives the middle slice of its first axis. None if the sample is no field, or the output has another shape.

@@ -11,7 +11,6 @@ from pathlib import Path
 
 from mpitrain.base.files import parsing
 from mpitrain.base.files.tensor_files import map_safetensors
-from mpitrain.data.samples.axes import FieldAxes
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.wording import counted
 from mpitrain.training.store.damage import reading
@@ -32,7 +31,7 @@ def metadata_of(schema: Schema) -> dict[str, str]:
     """Return the metadata for weights that were trained on data of this schema, without values that are too long."""
     fields = {name: getattr(schema, name) for name in FIELDS}
     fields["columns"] = [column._asdict() for column in schema.columns]
-    fields["field_axes"] = asdict(schema.field_axes or FieldAxes())
+    fields["field_axes"] = asdict(schema.known_axes)
     return {name: text for name, value in fields.items() if len(text := json.dumps(value)) <= LONGEST}
 
 

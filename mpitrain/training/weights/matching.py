@@ -6,8 +6,6 @@ schema, so the new run stores it and continues with it. Data that cannot be matc
 layers do not start from the run's weights.
 """
 
-import json
-from collections import Counter
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
@@ -18,12 +16,11 @@ import numpy as np
 from mpitrain.base.array import Array
 from mpitrain.data.editions import EDITION
 from mpitrain.data.loading.fitting import FAR, NARROW, numbers_of
-from mpitrain.data.samples.axes import FieldAxes
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.data.samples.normalise import Statistics
 from mpitrain.data.samples.protocols import Form
 from mpitrain.data.samples.schema import Schema, schema_in
-from mpitrain.data.wording import folded, listed
+from mpitrain.data.wording import listed
 from mpitrain.errors import UsageError
 from mpitrain.models.dlrm import DLRM
 from mpitrain.nn.container import joined, owners_of
@@ -92,7 +89,7 @@ class Matching:
             return
         if now.preprocessing is not None and not before.tokenizer:  # it was too long for the metadata of an export
             return
-        tokens, known = _tokens_of(now), _tokens_of(before)
+        tokens, known = now.tokens(), before.tokens()
         other = min(
             (number for number in tokens.keys() & known.keys() if tokens[number] != known[number]), default=None
         )
@@ -107,8 +104,7 @@ class Matching:
     def _check_axes(self, now: Schema) -> None:
         """Refuse fields that are transposed or mirrored."""
         ours, theirs = (
-            {one.name: one.rises for one in (schema.field_axes or FieldAxes()).with_role("space")}
-            for schema in (now, self._before)
+            {one.name: one.rises for one in schema.known_axes.with_role("space")} for schema in (now, self._before)
         )
         mirrored = [name for name, rises in ours.items() if {rises, theirs.get(name)} == {True, False}]
         if len(ours) == len(theirs) and _have_moved(list(ours), list(theirs)):
@@ -131,7 +127,7 @@ class Matching:
         before = self._before
         if not (now.kind == before.kind == "features" and now.columns and before.columns):
             return self._match_channels(now)
-        inputs, known = _inputs_of(now), _inputs_of(before)
+        inputs, known = now.feature_keys(), before.feature_keys()
         places = _places([key for key, _ in inputs], [key for key, _ in known])
         if _is_identity(places, len(known)):
             return None
@@ -144,7 +140,7 @@ class Matching:
     def _match_channels(self, now: Schema) -> np.ndarray | None:
         """Reorder the first layers' rows for arrays with named channels. Return the same as `_match_inputs`."""
         before = self._before
-        names, known = _channels_of(now), _channels_of(before)
+        names, known = (one.known_axes.entries_of(one.inputs) for one in (now, before))
         if not _have_moved(names, known):
             return None
         if now.forecast is not None and len(names) == len(known):
@@ -263,7 +259,7 @@ class Matching:
         if not before.columns or (now.columns, now.mean) == (before.columns, before.mean):
             return  # a run of 0.2.0 has stored no ids
         ids, known = ([column for column in one.columns if column.values] for one in (now, before))
-        columns, old_columns = ([column.name for column in one.columns] for one in (now, before))
+        columns, old_columns = (one.column_names for one in (now, before))
         is_alike = now.shape == before.shape and not _have_moved(columns, old_columns)
         if not (is_alike and isinstance(model, DLRM) and len(model.tables) == len(ids)):
             found = "on other ratings, whose ids cannot be matched by name"
@@ -395,23 +391,6 @@ def _described(statistics: Statistics) -> str:
     return f"the mean {mean} and the deviation {deviation}"
 
 
-def _tokens_of(schema: Schema) -> dict[int, str | bytes]:
-    """Return the tokens of a text by id; empty if the text was given as ids, without a tokenizer."""
-    if not schema.tokenizer:
-        return {} if schema.vocabulary else {number: bytes([number]) for number in range(256)}
-    content = json.loads(schema.tokenizer)
-    vocabulary = content["model"]["vocab"]
-    if not isinstance(vocabulary, dict):  # Unigram has a list of tokens with their scores
-        vocabulary = {token: number for number, (token, _) in enumerate(vocabulary)}
-    added = {token["id"]: token["content"] for token in content.get("added_tokens") or ()}
-    return added | {number: token for token, number in vocabulary.items()}
-
-
-def _channels_of(schema: Schema) -> list[str]:
-    """Return the channel names of the inputs: each array's name, or its entries' names if it has a channel axis."""
-    return [entry for name in schema.inputs for entry in (schema.field_axes or FieldAxes()).entries(name)]
-
-
 def _pixel_factor(before: Schema, now: Schema) -> float:
     """Return the factor from the run's pixel range to the new one: 1/255, 255, or 1 if no conversion applies."""
     if not (now.may_be_pixels and before.may_be_pixels and now.value_range and before.value_range):
@@ -420,26 +399,6 @@ def _pixel_factor(before: Schema, now: Schema) -> float:
     if min(low, was_low) < 0 or max(high, was_high) > 255:
         return 1
     return 1 / 255 if high <= 1 and was_high > 8 else 255 if was_high <= 1 and high > 8 else 1
-
-
-def _inputs_of(schema: Schema) -> list[tuple[Hashable, str]]:
-    """Return a key and a display name for each feature of a table, in the order of `FeatureEncoder`."""
-    names = [column.name for column in schema.columns]
-    inputs: list[tuple[Hashable, str]] = []
-    for column, key in zip(schema.columns, _keys(names), strict=True):
-        if column.kind == "category":
-            values = zip(_keys(column.values), column.values, strict=True)
-            inputs += [((key, "category", own), f"{column.name}={value}") for own, value in values]
-            continue
-        inputs += [((key, column.kind, part), column.name) for part in range(7 if column.kind == "date" else 1)]
-        inputs += [((key, "gaps"), f"whether {column.name} is missing")] * column.gaps
-    return inputs
-
-
-def _keys(names: Sequence[str]) -> list[str]:
-    """Return the case-folded `names`. Names that would then collide stay unchanged."""
-    counts = Counter(map(folded, names))
-    return [folded(name) if counts[folded(name)] == 1 else name for name in names]
 
 
 def _outputs_of(schema: Schema, other: Schema) -> tuple[str, ...]:

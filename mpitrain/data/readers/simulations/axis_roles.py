@@ -11,7 +11,7 @@ from pathlib import Path
 
 from mpitrain.data.loading.request import Request
 from mpitrain.data.readers.simulations.file_sets import File, FileArray
-from mpitrain.data.samples.axes import Axis, stated_roles
+from mpitrain.data.samples.field_keys import Axis, stated_roles
 from mpitrain.data.wording import listed
 from mpitrain.errors import UsageError
 

@@ -11,7 +11,7 @@ from mpitrain.data.readers.simulations.file_sets import FileSet
 from mpitrain.data.readers.simulations.output_labels import Labelling, output_array, with_arrays
 from mpitrain.data.readers.simulations.timeline import Stride, times_after
 from mpitrain.data.readers.simulations.variables import Simulations
-from mpitrain.data.samples.axes import Axis, FieldAxes
+from mpitrain.data.samples.field_keys import Axis, FieldAxes
 from mpitrain.data.samples.forecast import Forecast
 from mpitrain.data.samples.report import Coordinate, Grid, OutputArray
 

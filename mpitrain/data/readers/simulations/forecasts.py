@@ -40,7 +40,7 @@ from mpitrain.data.readers.simulations.timeline import (
 )
 from mpitrain.data.readers.simulations.units import units_differ
 from mpitrain.data.readers.simulations.variables import Simulations, check_levels, simulations_in, surveyed
-from mpitrain.data.samples.axes import FieldAxes
+from mpitrain.data.samples.field_keys import FieldAxes
 from mpitrain.data.samples.fields import Forecasts
 from mpitrain.data.samples.forecast import Forecast, Variable, duration_text
 from mpitrain.data.samples.protocols import Converted, Picked, Rows, Stacked
@@ -58,7 +58,7 @@ def read_forecasts(request: Request) -> Forecasts:
     files, inputs, targets = _named(file_set)
     found = _simulations(file_set, files, inputs, targets)
     forecast, stride, sources = _forecast(request, found, inputs, targets)
-    axes = found.axes if request.schema is None else request.schema.field_axes or FieldAxes()
+    axes = found.axes if request.schema is None else request.schema.known_axes
     paths, timeline, labelled = file_set.paths, found.timeline, request.purpose != "predict"
     note_unread_dates(request, timeline)
     span = (forecast.history - 1 + forecast.rollout * labelled) * stride.steps
@@ -105,7 +105,7 @@ def read_forecasts(request: Request) -> Forecasts:
 def _arrays_of_run(request: Request, variables: Sequence[Variable]) -> list[str]:
     """Return the arrays that hold some variables of the run."""
     assert request.schema is not None
-    return (request.schema.field_axes or FieldAxes()).arrays_of(one.name for one in variables)
+    return request.schema.known_axes.arrays_of(one.name for one in variables)
 
 
 def _named(file_set: FileSet) -> tuple[list[File], list[str], list[str]]:
@@ -202,7 +202,7 @@ def _unit(found: Simulations, name: str) -> str:
 def _sources(request: Request, found: Simulations, what: str, names: Sequence[str], run: Sequence[Variable]) -> Sources:
     """Return where some variables of the `run` are among those with these `names`. Raise `UsageError` for others."""
     assert request.schema is not None
-    axes, arrays, sources = request.schema.field_axes or FieldAxes(), _arrays_of_run(request, run), {}
+    axes, arrays, sources = request.schema.known_axes, _arrays_of_run(request, run), {}
     if len(names) != len(arrays):
         has, wanted = (listed(some) or "none" for some in (names, arrays))
         raise UsageError(f"{request.path}: the {what} are {has}, expected {wanted} as in the run; name as many")
@@ -515,7 +515,7 @@ def _measured(file_set: FileSet, windows: _Windows, forecast: Forecast, train: n
         per_position=True,
         forecast=forecast,
         field_axes=found.axes if file_set.by_labels else None,
-        _field_rules=request.field_rules,
+        field_rules=request.field_rules,
     )
     what = ["changes", what, schema.inputs]
     return scales.with_changes(request, what, schema, partial(windows.of, starts=train, labelled=True))

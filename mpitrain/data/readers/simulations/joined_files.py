@@ -50,7 +50,7 @@ from mpitrain.data.readers.simulations.variables import (
     surveyed,
     with_members,
 )
-from mpitrain.data.samples.axes import FieldAxes, stated_roles
+from mpitrain.data.samples.field_keys import FieldAxes, stated_roles
 from mpitrain.data.samples.protocols import Rows
 from mpitrain.data.samples.report import Grid
 from mpitrain.data.wording import listed
@@ -240,7 +240,7 @@ class JoinedFiles:
         named = [base for base, (file, own) in first.items() if all(file.arrays[own].axes)]
         single = [base for base in named if all(count(part[base]) == 1 for part in parts)]
         if request.schema is not None:
-            known = (request.schema.field_axes or FieldAxes()).constants
+            known = request.schema.known_axes.constants
             in_run = dict(zip(inputs, request.schema.inputs, strict=False))
             single = [base for base in single if in_run.get(base) in known]
         else:

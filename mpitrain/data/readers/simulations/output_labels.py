@@ -15,7 +15,7 @@ from mpitrain.data.loading.chunked import library_faults
 from mpitrain.data.parsing.cf_conventions import attribute_text
 from mpitrain.data.parsing.stores import Store
 from mpitrain.data.readers.simulations.file_sets import TIME, FileArray, attributes_of, axes_of, values_of
-from mpitrain.data.samples.axes import FieldAxes
+from mpitrain.data.samples.field_keys import FieldAxes
 from mpitrain.data.samples.report import Coordinate, Grid, OutputArray
 
 BACKWARDS = slice(None, None, -1)

@@ -23,7 +23,7 @@ from mpitrain.data.readers.simulations.survey import reads_types, survey
 from mpitrain.data.readers.simulations.tiles import joined_tiles
 from mpitrain.data.readers.simulations.timeline import Timeline, check_members, check_times, common_clock, joined
 from mpitrain.data.readers.simulations.units import in_basic_unit, units_differ
-from mpitrain.data.samples.axes import Axis, FieldAxes, stated_roles
+from mpitrain.data.samples.field_keys import Axis, FieldAxes, stated_roles
 from mpitrain.data.samples.normalise import Statistics
 from mpitrain.data.samples.protocols import sides_of
 from mpitrain.data.wording import counted, listed
@@ -263,7 +263,7 @@ def check_levels(request: Request, name: str, in_run: str, arrays: Iterable[File
 def _constants_of_run(request: Request) -> list[str]:
     schema = request.schema
     assert schema is not None and schema.forecast is not None
-    return (schema.field_axes or FieldAxes()).arrays_of(one.name for one in schema.forecast.constants)
+    return schema.known_axes.arrays_of(one.name for one in schema.forecast.constants)
 
 
 def _width(file_set: FileSet, file: File, name: str) -> int:

@@ -17,7 +17,7 @@ from mpitrain.base.files.unpack_limit import CELL, COLUMN, PARSED_BYTE, Budget, 
 from mpitrain.data.loading.request import Request
 from mpitrain.data.readers.tables.cells import Cells, canonical
 from mpitrain.data.readers.tables.source import MOST_TASKS, Batch, Findings, Record, TableFile, pieces_of, sampled
-from mpitrain.data.samples.schema import Column
+from mpitrain.data.samples.table_keys import Column
 from mpitrain.errors import UsageError
 
 CELLS_AT_ONCE = 1 << 18

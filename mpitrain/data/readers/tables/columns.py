@@ -9,7 +9,7 @@ import numpy as np
 
 from mpitrain.data.editions import Rules
 from mpitrain.data.readers.tables import cells, dates
-from mpitrain.data.samples.schema import ColumnKind
+from mpitrain.data.samples.table_keys import ColumnKind
 
 MOSTLY = 0.8
 """A column holds numbers or dates if this share of its cells does, or if all others are a few words."""

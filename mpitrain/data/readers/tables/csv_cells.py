@@ -22,7 +22,7 @@ from mpitrain.data.readers.tables.layout import BLANK, SPACES, STAND_IN, Layout,
 from mpitrain.data.readers.tables.lines import count_lines
 from mpitrain.data.readers.tables.source import Batch
 from mpitrain.data.readers.tables.stray_lines import MANY_LINES, UsualCells, name_in, swallowed_rows
-from mpitrain.data.samples.schema import Column
+from mpitrain.data.samples.table_keys import Column
 from mpitrain.data.wording import counted, shortened
 from mpitrain.errors import UsageError
 

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 
 from mpitrain.data.readers.tables.cells import is_missing, plain
-from mpitrain.data.samples.schema import Column
+from mpitrain.data.samples.table_keys import Column
 
 _NAMED_MONTHS = ("%d %b %Y", "%d %B %Y", "%b %d, %Y", "%B %d, %Y", "%b %d %Y", "%d-%b-%Y", "%d-%b-%y")
 COMMON = {

@@ -16,7 +16,7 @@ from mpitrain.data.readers.tables.layout import SPACES, Layout, layout_of
 from mpitrain.data.readers.tables.lines import Lines, read_bytes, text_start, utf8_file
 from mpitrain.data.readers.tables.source import MOST_TASKS, Batch, Findings, TableFile, pieces_of, sampled
 from mpitrain.data.readers.tables.stray_lines import notes_below
-from mpitrain.data.samples.schema import Column
+from mpitrain.data.samples.table_keys import Column
 from mpitrain.data.wording import counted, shortened
 
 if TYPE_CHECKING:  # a job that finds the table in the cache does not import pyarrow

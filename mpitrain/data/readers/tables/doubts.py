@@ -14,7 +14,7 @@ from mpitrain.data.readers.tables.dates import END_OF_TIME, SHORT_YEAR, holds_nu
 from mpitrain.data.readers.tables.extents import Extent
 from mpitrain.data.readers.tables.prepare import Prepared
 from mpitrain.data.readers.tables.table import Table
-from mpitrain.data.samples.schema import Column, Quantity
+from mpitrain.data.samples.table_keys import Column, Quantity
 from mpitrain.data.wording import folded, listed
 from mpitrain.errors import UsageError
 

@@ -34,7 +34,8 @@ from mpitrain.data.readers.tables.targets import (
 )
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.data.samples.protocols import Converted, Rows
-from mpitrain.data.samples.schema import PERIODS, Column, ColumnKind, Schema
+from mpitrain.data.samples.schema import Schema
+from mpitrain.data.samples.table_keys import PERIODS, Column, ColumnKind
 from mpitrain.data.wording import counted, few, folded, listed
 from mpitrain.errors import UsageError
 

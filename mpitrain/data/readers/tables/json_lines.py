@@ -19,7 +19,7 @@ from mpitrain.data.readers.tables.cells import Cells, Coded, number_text
 from mpitrain.data.readers.tables.json_shapes import DECODER, JsonDocument, is_chat, not_json
 from mpitrain.data.readers.tables.lines import Lines, utf8_file
 from mpitrain.data.readers.tables.source import MOST_TASKS, Batch, Findings, Record, TableFile, pieces_of, sampled
-from mpitrain.data.samples.schema import Column
+from mpitrain.data.samples.table_keys import Column
 from mpitrain.data.wording import counted, folded, listed, shortened
 from mpitrain.errors import UsageError
 

@@ -91,7 +91,7 @@ def _known_names(request: Request) -> list[str]:
     """Return the names that are expected among the columns."""
     schema, given = request.schema, (*request.options.target, *request.options.inputs)
     known = [name for names in given for name in (names, *names.split(","))]
-    return known if schema is None else [*known, *schema.targets, *(column.name for column in schema.columns)]
+    return known if schema is None else [*known, *schema.targets, *schema.column_names]
 
 
 def usual_ending(names: Iterable[str]) -> str | None:

@@ -14,7 +14,7 @@ from mpitrain.data.parsing.text_files import head_of
 from mpitrain.data.readers.tables.cells import Coded
 from mpitrain.data.readers.tables.delta import delta_files, needs_library
 from mpitrain.data.readers.tables.source import Batch, Record, TableFile
-from mpitrain.data.samples.schema import Column
+from mpitrain.data.samples.table_keys import Column
 from mpitrain.data.wording import counted, listed
 
 MISSING = "__HIVE_DEFAULT_PARTITION__"

@@ -26,7 +26,7 @@ from mpitrain.data.loading.request import Request
 from mpitrain.data.readers.tables import cells, dates
 from mpitrain.data.readers.tables.extents import Extent
 from mpitrain.data.readers.tables.source import Batch, TableFile
-from mpitrain.data.samples.schema import Column
+from mpitrain.data.samples.table_keys import Column
 from mpitrain.data.text.corpus import identity_of, join_scratch
 from mpitrain.data.text.tokenizer import Bytes
 from mpitrain.data.wording import counted, listed, shortened

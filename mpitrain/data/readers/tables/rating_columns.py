@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from mpitrain.data.readers.tables.columns import ID_NAME
 from mpitrain.data.readers.tables.doubts import is_in_doubt
 from mpitrain.data.readers.tables.table import USUAL, Table
-from mpitrain.data.samples.schema import Column, ColumnKind
+from mpitrain.data.samples.table_keys import Column, ColumnKind
 from mpitrain.data.wording import folded, listed
 from mpitrain.errors import UsageError
 

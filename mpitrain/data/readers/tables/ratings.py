@@ -35,8 +35,9 @@ from mpitrain.data.readers.tables.tally import Tally
 from mpitrain.data.samples.normalise import HUGE, Statistics
 from mpitrain.data.samples.protocols import Converted, Counted, Indices, Rows, SampleKind, in_files, positions
 from mpitrain.data.samples.report import Report
-from mpitrain.data.samples.schema import Column, Schema
+from mpitrain.data.samples.schema import Schema
 from mpitrain.data.samples.shuffle import Order, epoch_order, mixed, order_of_many
+from mpitrain.data.samples.table_keys import Column
 from mpitrain.data.wording import counted, listed
 from mpitrain.errors import UsageError
 
@@ -170,7 +171,7 @@ def read_ratings(table: Table) -> Ratings:
             targets=(roles[2],),
             quantities=quantities_of(table, [*meant, *targets], prepared),
             liked=least,
-            _judged_rows=judged,
+            judged_rows=judged,
             edition=request.rules.edition,
         )
     encoder = RatingsEncoder(request, schema, columns, prepared, found, labelled=bool(targets))

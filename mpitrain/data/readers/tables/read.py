@@ -19,7 +19,8 @@ from mpitrain.data.readers.tables.targets import (
 from mpitrain.data.readers.tables.texts import read_texts
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.data.samples.protocols import DescribedSamples
-from mpitrain.data.samples.schema import Column, Schema
+from mpitrain.data.samples.schema import Schema
+from mpitrain.data.samples.table_keys import Column
 from mpitrain.data.tasks import function_named
 from mpitrain.data.text.chats import chat_columns, read_chats
 from mpitrain.errors import UsageError

@@ -13,7 +13,7 @@ from mpitrain.data.readers.tables.columns import Profile
 from mpitrain.data.readers.tables.source import Batch, TableFile
 from mpitrain.data.readers.tables.totals import Excerpt
 from mpitrain.data.readers.tables.wrappers import LeftOut
-from mpitrain.data.samples.schema import Column
+from mpitrain.data.samples.table_keys import Column
 from mpitrain.data.wording import counted, listed, shortened
 from mpitrain.errors import UsageError
 

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.data.readers.tables.cells import Cells, Coded, as_coded
-from mpitrain.data.samples.schema import Column
+from mpitrain.data.samples.table_keys import Column
 
 MOST_TASKS = 512
 """A file is shared out in at most so many tasks. Each leaves a file in the cache for a while."""

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from mpitrain.data.loading.request import Request
 from mpitrain.data.readers.tables.columns import Profile, profile_of_cells
 from mpitrain.data.readers.tables.source import Batch, TableFile
-from mpitrain.data.samples.schema import ColumnKind
+from mpitrain.data.samples.table_keys import ColumnKind
 from mpitrain.errors import UsageError
 
 

@@ -27,8 +27,7 @@ from mpitrain.data.readers.tables.survey import survey
 from mpitrain.data.readers.tables.unused import note_unused, refuse_verdicts
 from mpitrain.data.readers.tables.wrappers import Codes, LeftOut, WithoutCodes, WithoutRows, WithPoints
 from mpitrain.data.samples.report import Keys
-from mpitrain.data.samples.roles import Roles
-from mpitrain.data.samples.schema import Column, ColumnKind
+from mpitrain.data.samples.table_keys import Column, ColumnKind, Roles
 from mpitrain.data.wording import Places, counted, few, find_name, listed, resolved
 from mpitrain.errors import UsageError
 

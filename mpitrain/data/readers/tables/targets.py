@@ -16,7 +16,7 @@ from mpitrain.data.readers.tables.prepare import AS_WRITTEN, Conversion, Prepare
 from mpitrain.data.readers.tables.table import USUAL, Table
 from mpitrain.data.samples.protocols import Converted, Rows
 from mpitrain.data.samples.report import ReadColumn
-from mpitrain.data.samples.schema import Column
+from mpitrain.data.samples.table_keys import Column
 from mpitrain.data.wording import counted, folded, listed
 from mpitrain.errors import UsageError
 

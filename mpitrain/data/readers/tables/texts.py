@@ -68,7 +68,7 @@ def _matching_columns(table: Table, is_wanted: bool) -> list[str]:
     names = [name for name in table.names if name not in ignored and not table.is_index(name)]
     by_name = {folded(name): name for name in names}
     if schema is not None:
-        known = [column.name for column in schema.columns]
+        known = schema.column_names
         if request.purpose != "predict":
             if len(chosen or known) != len(known):
                 raise UsageError(f"--inputs {listed(chosen)}: expected {len(known)} columns of text, as in the run")
@@ -103,7 +103,7 @@ def _pair_of_texts(table: Table) -> list[str]:
         if chosen and len(chosen) != max(1, len(schema.columns)):
             expected = counted(max(1, len(schema.columns)), "column")
             raise UsageError(f"--inputs {listed(chosen)}: expected {expected} of text, as in the run")
-        return (chosen or [column.name for column in schema.columns]) if len(schema.columns) == 2 else []
+        return (chosen or schema.column_names) if len(schema.columns) == 2 else []
     if not target_names(table):
         return []
     if len(chosen) > 2:

@@ -24,7 +24,7 @@ from mpitrain.data.parsing.text_files import BLOCK
 from mpitrain.data.readers.tables.cells import Coded, number_text
 from mpitrain.data.readers.tables.delimited import Delimited
 from mpitrain.data.readers.tables.source import Batch, Findings
-from mpitrain.data.samples.schema import Column
+from mpitrain.data.samples.table_keys import Column
 from mpitrain.data.wording import counted, folded, listed, resolved
 from mpitrain.errors import UsageError
 

@@ -10,7 +10,7 @@ from mpitrain.data.readers.tables import dates
 from mpitrain.data.readers.tables.cells import Cells, Coded, as_coded, number, numbers, plain_numbers
 from mpitrain.data.readers.tables.extents import with_float32
 from mpitrain.data.readers.tables.source import Batch, Record, TableFile
-from mpitrain.data.samples.schema import Column
+from mpitrain.data.samples.table_keys import Column
 
 
 class Wrapper(TableFile):

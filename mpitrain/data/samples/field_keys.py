@@ -1,4 +1,6 @@
-"""Every axis of a field has a role, which a schema stores: time, space, member or channel.
+"""The keys of a schema that describe arrays, fields and forecasts.
+
+Every axis of a field has a role: time, space, member or channel.
 
     state(member, time, lat, lon, feature)    -->    samples of shape (lat, lon, channels)
 
@@ -6,12 +8,17 @@ Each member is a simulation of its own. Each entry of a channel axis is a channe
 """
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass, field
 from itertools import product
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
 
 from mpitrain.data.wording import listed
 from mpitrain.errors import UsageError
+
+if TYPE_CHECKING:
+    from mpitrain.data.samples.forecast import Forecast
 
 ROLES = ("time", "space", "member", "channel")
 
@@ -58,6 +65,11 @@ class FieldAxes:
     levels: tuple[tuple[str, str, float, str], ...] = ()
     constants: tuple[str, ...] = ()
 
+    @property
+    def has_labels(self) -> bool:
+        """Whether a unit, a coordinate or a time says that the arrays are quantities."""
+        return bool(self.units) or any(axis.role == "time" or axis.unit or axis.checksums for axis in self.axes)
+
     def with_role(self, role: str) -> list[Axis]:
         """Return the axes that have this role."""
         return [axis for axis in self.axes if axis.role == role]
@@ -71,6 +83,10 @@ class FieldAxes:
         """Return the name of each channel of an array. Without a channel axis, that is the array's name."""
         labels = [axis.entries for axis in self.channel_axes(array)]
         return [f"{array}[{','.join(entry)}]" for entry in product(*labels)] if labels else [array]
+
+    def entries_of(self, arrays: Iterable[str]) -> tuple[str, ...]:
+        """Return the `entries` of several arrays, one array after the other."""
+        return tuple(entry for array in arrays for entry in self.entries(array))
 
     def arrays_of(self, entries: Iterable[str]) -> list[str]:
         """Return the arrays that hold the channels with these names, each once."""
@@ -109,3 +125,63 @@ def stated_roles(text: str | None) -> dict[str, str]:
     if len(times := [name for name, role in roles.items() if role == "time"]) > 1:
         raise UsageError(f"--axes {text}: {listed(times)} are both time, expected one; make the other a member")
     return roles
+
+
+def _forecast_from(content: dict[str, Any]) -> "Forecast":
+    from mpitrain.data.samples.forecast import Forecast  # other runs do not load it
+
+    return Forecast.from_dict(content)
+
+
+@dataclass(frozen=True, kw_only=True)
+class FieldKeys:
+    """The part of a `Schema` that the readers of arrays, fields and forecasts own."""
+
+    inputs: tuple[str, ...] = ()
+    """The names of the arrays that are inputs."""
+
+    axes: tuple[str, ...] = ()
+    """The names of the axes of an input, as NetCDF has them."""
+
+    field_axes: FieldAxes | None = field(default=None, metadata={"to_json": asdict, "from_json": FieldAxes.from_dict})
+    """The role of each axis of arrays. None: they are read as in 0.5.0, by their names and places."""
+
+    forecast: "Forecast | None" = field(default=None, metadata={"to_json": asdict, "from_json": _forecast_from})
+    """The variables with their units, and the steps, of data that were read with `lead`; None for others."""
+
+    missing_with: tuple[int | None, ...] = ()
+    """For each target of a field, a channel of the inputs without which it was never there, or None."""
+
+    field_rules: int = field(default=0, repr=False, metadata={"key": "_field_rules"})
+    """The version of the rules by which the parts and the times of several files were found; 0 up to 0.6.0."""
+
+    @property
+    def known_axes(self) -> FieldAxes:
+        """The `field_axes`; empty ones if none are stored."""
+        return self.field_axes or FieldAxes()
+
+    @property
+    def rollout(self) -> int:
+        """The number of steps in the targets; 1 unless the data are a forecast."""
+        return self.forecast.rollout if self.forecast else 1
+
+    @property
+    def input_names(self) -> list[str]:
+        """The names of the `inputs`; of a forecast, the variable in each channel of the inputs of a whole rollout."""
+        if self.forecast is None:
+            return list(self.inputs)
+        return [self.forecast.channels[channel].name for channel in self.forecast.rollout_channels]
+
+    @property
+    def mask_channels(self) -> tuple[int | None, ...]:
+        """For each target, the channel of the inputs without which it is not predicted; empty if there is none."""
+        channels = self.missing_with or (self.forecast.newest if self.forecast else ())
+        return channels if any(channel is not None for channel in channels) else ()
+
+    def masked(self, inputs: Any, outputs: Any, fill: Any = np.nan) -> Any:
+        """Return the `outputs` for some raw `inputs`, with `fill` in the cells that are not predicted, such as land."""
+        if not (channels := self.mask_channels):
+            return outputs
+        has_input = np.array([channel is not None for channel in channels])
+        missing = np.isnan(inputs[..., [channel or 0 for channel in channels]]) & has_input
+        return np.where(missing[..., np.newaxis, :] if outputs.ndim > inputs.ndim else missing, fill, outputs)
