@@ -66,8 +66,7 @@ class ReplayedSteps(Executor):
         finished = partial(passes.gradients.add_unit, 0) if overlaps else None
         self._microbatch = Microbatch(size, None, None, loss, _nothing, finished)  # type: ignore[arg-type]
         reached = self._settings.reached if self._settings else {}
-        is_guarded = all(id(layer) in reached for layer in replica.layers) and not self.batches.runs_program
-        self.sees_all_changes = is_guarded and self._compute_with_masters
+        self.sees_all_changes = self._compute_with_masters and all(id(layer) in reached for layer in replica.layers)
 
     def takes(self, number: int, under_way: int) -> bool:
         passes = self.passes
@@ -95,7 +94,8 @@ class ReplayedSteps(Executor):
         arrays = [x] if type(x) is np.ndarray else flattened(x)[0]
         if replica.objective.is_taped:
             arrays.append(batch.targets)
-        is_guarded = passes.is_undisturbed or self.sees_all_changes  # then `takes` has looked
+        # If `takes` has looked at the layers, only a program's samples can have changed them since.
+        is_guarded = passes.is_undisturbed or (self.sees_all_changes and not self.batches.runs_program)
         if forms_of(arrays) != self._forms or (not is_guarded and self._replay.guard.changed()):
             return False
 
