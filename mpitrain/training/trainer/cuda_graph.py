@@ -13,8 +13,8 @@ records.py has the guard and the checks, and steps_ahead.py adds the update.
 """
 
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -29,10 +29,8 @@ from mpitrain.nn.layer import Call
 from mpitrain.nn.loss import Scored
 from mpitrain.nn.modules.random_numbers import RandomNumbers
 from mpitrain.nn.padding import reads_mask_on_host
-from mpitrain.ops.cast import is_half
 from mpitrain.ops.dropout import counting_from
 from mpitrain.ops.indices import nan_after_bad_index
-from mpitrain.ops.norm import sum_of_squares
 from mpitrain.ops.tape.traced import flattened, mapped
 from mpitrain.parallel.strategies.buckets import BucketedStrategy
 from mpitrain.parallel.strategies.strategy import Strategy
@@ -42,7 +40,7 @@ from mpitrain.training.replica import Replica, check_outputs
 from mpitrain.training.replica.terms import Summands
 from mpitrain.training.trainer.graphs import Graphs
 from mpitrain.training.trainer.passes import Passes
-from mpitrain.training.trainer.records import MOST_RENEWALS, Guard, passes_undone
+from mpitrain.training.trainer.records import MOST_RENEWALS, Guard
 
 if TYPE_CHECKING:
     from mpitrain.training.trainer.steps_ahead import RecordedUpdate
@@ -55,10 +53,6 @@ READS_CALL = (
     "graphs: %s, which a graph would repeat, so the steps get no graph: put what depends on it into a frozen nn.Weight "
     "that a callback sets"
 )
-
-TOLERANCE = 1e-5
-HALF_TOLERANCE = 2e-3
-"""By how much of its size a graph's loss or gradient may differ from a plain pass: some kernels add in any order."""
 
 
 class Given(NamedTuple):
@@ -93,7 +87,7 @@ class GraphedPasses(Passes):
         # Plain passes lend their memory to the strategy, to checks and to checkpoints: three vectors of float32.
         spare = None if self.options.graphs else 12 * self.replica.layout.count
         self.graphs = Graphs(self.replica.device, self._is_virtual, spare)
-        self.guard = Guard(self.replica)
+        self.guard = Guard(self.replica, self.strategy.gradients)
         self.update: RecordedUpdate | None = None
         self._recorded_update: RecordedUpdate | None = None  # the last one that a graph has held
         self._feed: Feed | None = None
@@ -206,28 +200,17 @@ class GraphedPasses(Passes):
         if not self.guard.can_check:
             return self.guard.fault
         settings = self.guard.settings
-        tolerance = HALF_TOLERANCE if is_half(self.strategy.gradients.dtype) else TOLERANCE
-        for ways in self.graphs.comparisons(again=bool(self.options.graphs)):
-            with nullcontext() if self.options.graphs else suppress(MemoryError):  # unasked, it must not end a run
-                graphed, plain = map(self._outcome, ways)
-                if not np.allclose(graphed, plain, tolerance, 0, equal_nan=True):
+        for ways in self.graphs.comparisons():
+            with (
+                nullcontext() if self.options.graphs else suppress(MemoryError),  # unasked, it must not end a run
+                self._without_lockstep(),
+                nullcontext() if self.statistics is None else self.statistics.message_kept(),
+                nullcontext() if self._recorded_update is None else self._recorded_update.switched_off(),
+            ):
+                if not self.guard.agrees(*ways):
                     self.guard.found_stale(self._step)
         self.guard.settings = settings
         return self.guard.fault
-
-    def _outcome(self, run: Callable[[], Any]) -> list[float]:
-        """Run a pass, and undo it. Return its loss with all terms, and the norms of its gradients and statistics."""
-        with ExitStack() as stack:
-            stack.enter_context(self._without_lockstep())
-            stack.enter_context(passes_undone(self.replica, self.strategy.gradients))
-            if self.statistics is not None:
-                stack.enter_context(self.statistics.message_kept())
-            if self._recorded_update is not None:
-                stack.enter_context(self._recorded_update.switched_off())
-            loss_sum, summands = run()
-            vectors = [one for one in (self.strategy.gradients, self.replica.buffers) if one.size]
-            norms = [float(sum_of_squares(one)[0]) ** 0.5 for one in vectors]
-            return [float(loss_sum) + sum(float(term) for _, term in summands), *norms]
 
     def _pass(
         self,

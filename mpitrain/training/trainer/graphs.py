@@ -102,7 +102,7 @@ class Recorded:
     Attributes:
         checks: The devices on which they check indices.
         latest: The work and the arguments of their last launch, unless they have been compared since.
-        is_compared: Whether they have ever been compared with the plain work.
+        wants_check: Whether they are still to be compared with the plain work.
     """
 
     parts: list[Part]
@@ -110,7 +110,7 @@ class Recorded:
     results: Any
     checks: frozenset[Any]
     latest: tuple[Work, Any] | None = None
-    is_compared: bool = False
+    wants_check: bool = True
 
 
 class Graphs:
@@ -176,23 +176,21 @@ class Graphs:
             return self._run_plainly(kind, work, given)
         elif (recorded := self._record(kind, work, given)) is None:
             return self.run(work, given, constants)
-        if compares:
+        if compares and recorded.wants_check:
             recorded.latest = work, given
         return recorded.results
 
-    def comparisons(self, again: bool) -> Iterator[tuple[Callable[[], Any], Callable[[], Any]]]:
+    def comparisons(self) -> Iterator[tuple[Callable[[], Any], Callable[[], Any]]]:
         """Yield two functions for the last launch of each kind: to repeat it, and to do it plainly, without actions.
 
-        Unless it is asked to compare `again`, each graph comes only once.
+        If graphs are optional, each comes only once.
         """
         self._is_silent = True
         try:
             for kind in list(self._recorded):
-                if (recorded := self._recorded.get(kind)) is None or recorded.latest is None:
-                    continue
-                (work, given), recorded.latest = recorded.latest, None
-                if again or not recorded.is_compared:
-                    recorded.is_compared = True
+                if (recorded := self._recorded.get(kind)) is not None and recorded.latest is not None:
+                    (work, given), recorded.latest = recorded.latest, None
+                    recorded.wants_check = self._spare is None
                     launch = partial(self._launch, kind, recorded, flattened(given)[0])
                     yield launch, partial(self._run_plainly, kind, work, given)
         finally:

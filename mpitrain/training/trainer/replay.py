@@ -8,7 +8,6 @@ the strategy hears the same things in the same order. In a capture and a check i
 Unasked, only built-in layers and losses are replayed. They read nothing but their attributes, which are watched.
 """
 
-import zlib
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -32,7 +31,7 @@ from mpitrain.nn.replay.record import SHARED_BYTES, Record
 from mpitrain.ops.tape.traced import flattened, mapped
 from mpitrain.parallel.pipeline import LossSums, Microbatch
 from mpitrain.training.replica import Replica, layers_in
-from mpitrain.training.trainer.records import CHECK_EVERY, Guard, has_users_code, next_check, passes_undone
+from mpitrain.training.trainer.records import CHECK_EVERY, Guard, has_users_code, next_check
 from mpitrain.world import World
 
 KEPT = 8
@@ -58,7 +57,7 @@ class Kept:
     record: Record
     used: int
     due: int
-    unchecked: tuple[Microbatch, Callable[[int, str], Any]] | None = None
+    unchecked: tuple[Microbatch, Callable[..., Any]] | None = None
 
 
 Form = tuple[tuple[int, ...], np.dtype, tuple[int, ...]]
@@ -137,7 +136,7 @@ class Replay:
         self._is_asked = is_asked
         self.replayed = 0
         self.is_on = True
-        self.guard = Guard(replica)
+        self.guard = Guard(replica, gradients)
         self.reports = Reports()
         self.forget()
 
@@ -197,16 +196,14 @@ class Replay:
 
     def check_last(self) -> None:
         """Check the latest replay of each record, unless a check has followed it. The training stays as it is."""
-        waiting = [kept for kept in self.records.values() if kept.unchecked is not None]
-        if not waiting or not self.guard.can_check:
+        if not self.guard.can_check:
             return
-        for kept in waiting:
-            assert kept.unchecked is not None
-            self.reports.microbatch, check = kept.unchecked
-            kept.unchecked = None
-            with passes_undone(self._replica, self._gradients):
-                check(kept.used, "")
-        del self.reports.microbatch
+        for kept in list(self.records.values()):
+            if kept.unchecked is not None:
+                self.reports.microbatch, check = kept.unchecked
+                kept.unchecked = None
+                check(kept.used, "", in_step=False)
+                del self.reports.microbatch
 
     def _replay_or_run(self, microbatch: Microbatch, step: int, scale: float, changed: str) -> None:
         x = microbatch.inputs()
@@ -317,49 +314,49 @@ class Replay:
                 f"a record would keep {size} of arrays that are better built in __init__, in the model's type", step
             )
 
-    def _stop(self, reason: str, step: int) -> None:
-        """Stop replaying before any step was stale. If replays were asked for, say why."""
+    def _stop(self, reason: str = "", step: int = 0) -> None:
+        """Stop replaying. If replays were asked for, warn with the `reason`, if one is given."""
         self.is_on = False
         self.forget()
-        if self._is_asked and self._rank == 0:
+        if reason and self._is_asked and self._rank == 0:
             logger.warning("graphs: %s, so from step %d on the passes are not replayed", reason, step + 1)
 
     def refuse(self, reason: str) -> None:
         """Stop replaying. If that was asked for, raise `UsageError` with the `reason` instead."""
         if self._is_asked:
             raise UsageError(f"{reason}; or omit graphs")
-        self.is_on = False
-        self.forget()
+        self._stop()
 
     def _check(
-        self, record: Record, inputs: list[Any], plain: Callable[[], None], step: int, changed: str
+        self,
+        record: Record,
+        inputs: list[Any],
+        plain: Callable[[], None],
+        step: int,
+        changed: str,
+        in_step: bool = True,
     ) -> list[partial[None]]:
-        """Run a replay and undo it, and then the plain pass, whose reports it returns. Stop if they differ."""
-        replica = self._replica
-        given = [*inputs, self.reports.microbatch.batch().targets, replica.buffers]
-        if self.reports.microbatch.accumulate:
-            given.append(self._gradients)
-        saved = [(one, one.copy()) for one in given if isinstance(one, np.ndarray) and _is_writeable(one)]
-        summands = list(replica.terms.summands)
-        replayed, _ = self._outcome(partial(record.replay, inputs))
-        replica.terms.summands = summands
-        while saved:
-            np.copyto(*saved.pop())
-        expected, reports = self._outcome(plain)
-        if replayed != expected and (changed or not self.replayed):
+        """Compare a replay with the plain pass, and return the reports of that. Stop if they differ."""
+        microbatch = self.reports.microbatch
+        given = [*inputs, microbatch.batch().targets, self._gradients if in_step and microbatch.accumulate else None]
+        overwritten = [one for one in given if isinstance(one, np.ndarray) and _is_writeable(one)]
+
+        def run(work: Callable[[], None]) -> tuple[Any, ...]:
+            reports.clear()
+            work()
+            loss_sum, score_sum = next(one.args for one in reports if one.func == self.reports.scored)
+            return loss_sum, self._replica.terms.summands, float(score_sum)
+
+        ways = partial(run, partial(record.replay, inputs)), partial(run, plain)
+        with self.reports.held() as reports:
+            if self.guard.agrees(*ways, overwritten, in_step):
+                return reports
+        if changed or not self.replayed:
             self._stop(f"{changed or 'something that the pass reads'} has changed", step)
-        elif replayed != expected:
-            self.is_on = False
-            self.forget()
+        else:
+            self._stop()
             self.guard.found_stale(step)
         return reports
-
-    def _outcome(self, work: Callable[[], None]) -> tuple[Any, list[partial[None]]]:
-        """Run a pass. Return a fingerprint of all that it has computed, and the reports that it would have made."""
-        with self.reports.held() as reports:
-            work()
-        checksums = [zlib.crc32(one.view(np.uint8).data) for one in (self._gradients, self._replica.buffers)]
-        return (checksums, repr([one.args for one in reports]), repr(self._replica.terms.summands)), reports
 
 
 def _calls_of_worlds(settings: Settings) -> list[tuple[int, int]]:
