@@ -27,6 +27,7 @@
     18   the same; the command line's `lr` is the rate itself, unless `scale-lr` is true; gossip's factor on its steps
     19   the same; replicas count by their samples, unless `replica_weights` is "equal"; their weights in a mean;
          or the result of a round of a run that jobs join, with its ledger (rounds.py)
+    20   the same; a joined run has checksums of each site's samples, best weights, and signs of life (signs.py)
 
 The entry "run" of a state may have the readings of a program's trials (loop/edits.py), the shapes of the inputs,
 checksums of the held-out and of some training samples (batches/held_out.py), and a mark that the data were read with
@@ -43,7 +44,7 @@ from mpitrain.errors import UsageError
 
 Manifest = dict[str, Any]
 
-FORMAT = 19
+FORMAT = 20
 """The format that this version writes, and the newest that it reads."""
 
 

@@ -155,6 +155,11 @@ def _add_equal_weights(manifest: Manifest) -> Manifest:
     return manifest | {"format": 19, "description": run}
 
 
+def _raise_number_to_20(manifest: Manifest) -> Manifest:
+    """Change only the number: joined.py converts the ledger of a joined run."""
+    return manifest | {"format": 20}
+
+
 MIGRATIONS: Mapping[int, Callable[[Manifest], Manifest]] = {
     2: _add_number,
     3: _add_schema,
@@ -173,6 +178,7 @@ MIGRATIONS: Mapping[int, Callable[[Manifest], Manifest]] = {
     16: _raise_number_to_17,
     17: _add_scaled_rate,
     18: _add_equal_weights,
+    19: _raise_number_to_20,
 }
 """For each older format, the function that turns its manifest into one of the next format."""
 
