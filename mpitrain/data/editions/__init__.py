@@ -72,7 +72,6 @@ class Rules(NamedTuple):
     reads_rating_dates: bool = True
 
     # Text.
-    weighs_encodings: bool = True  # windows-1252 is read although some of its bytes look like UTF-8
     tokenizes_as_transformers: bool = True  # special tokens, pairs, messages, and answers found by structure
 
 
@@ -96,7 +95,6 @@ BEFORE_EDITION: dict[int, dict[str, Any]] = {
         "decodes_as_xarray": False,
         "keeps_image_depth": False,
         "reads_past_sound_headers": False,
-        "weighs_encodings": False,
         "leaves_out_rows": False,
         "judges_whole_columns": False,
         "keeps_cells_whole": False,

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from mpitrain.base.process.children import fork_safe
-from mpitrain.data.samples.protocols import Converted, Indices, positions
+from mpitrain.data.samples.protocols import Converted, Indices, LazyRows, positions
 from mpitrain.errors import UsageError
 
 KEPT = 1 << 28
@@ -37,7 +37,7 @@ def library_faults(where: str) -> Iterator[None]:
         ) from None
 
 
-class Chunked:
+class Chunked(LazyRows):
     """The rows of an array of h5py or Zarr. A chunk here is all of the file's chunks that hold the same rows.
 
     With a `box`, only that part of each axis after the first is read.
@@ -61,9 +61,6 @@ class Chunked:
     def bounds(self) -> np.ndarray:
         """The first row of each chunk, and the number of rows."""
         return np.append(np.arange(0, len(self), self.rows), len(self))
-
-    def __len__(self) -> int:
-        return self.shape[0]
 
     def __getitem__(self, indices: Indices) -> np.ndarray:
         if 0 in self.shape[1:]:

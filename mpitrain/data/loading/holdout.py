@@ -23,7 +23,7 @@ import numpy as np
 
 from mpitrain.data.loading.request import Request
 from mpitrain.data.samples.batch import IGNORED
-from mpitrain.data.samples.protocols import Indices, Rows, bands, in_files, positions, window_of
+from mpitrain.data.samples.protocols import Indices, LazyRows, Rows, bands, in_files, positions, window_of
 from mpitrain.data.samples.shuffle import hashed
 from mpitrain.errors import UsageError
 
@@ -171,7 +171,7 @@ def tenth_is_fair(labels: Rows, counts: Sequence[int]) -> bool:
     return not (far | ((totals >= 20) & (held == 0)) | ((totals >= 2) & (held == totals))).any()
 
 
-class Subset:
+class Subset(LazyRows):
     """The rows to train on, or those held out, of rows that hold both."""
 
     def __init__(self, rows: Rows, split: Split | Chosen, held_out: bool):
@@ -180,9 +180,6 @@ class Subset:
         self.dtype = rows.dtype
         self.in_files = in_files(rows)
         self._place = split.test if held_out else split.train
-
-    def __len__(self) -> int:
-        return self.shape[0]
 
     def __getitem__(self, indices: Indices) -> np.ndarray:
         return np.asarray(self.rows[self._place(positions(indices, len(self)))])

@@ -28,7 +28,7 @@ from mpitrain.data.samples.batch import IGNORED, Batch, packed_targets
 from mpitrain.data.samples.labelled import padded_sounds
 from mpitrain.data.samples.letters import Speller, is_sign, transcribed
 from mpitrain.data.samples.preprocessing import BLANK, SPACE, UNKNOWN, for_schema
-from mpitrain.data.samples.protocols import Counted, Indices, Rows, SampleKind
+from mpitrain.data.samples.protocols import Rows, RowSamples, SampleKind
 from mpitrain.data.samples.report import Keys, Predictions, Report
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.samples.table_keys import Column
@@ -67,7 +67,7 @@ class Clip(NamedTuple):
 
 
 @dataclass(frozen=True, eq=False)
-class Transcripts(Counted):
+class Transcripts(RowSamples):
     """Samples of the kind series. The targets are "letters", filled up with `IGNORED`, and the number of "frames".
 
     `train` and `test` have places among the `clips`. With a `length` of 0, a batch is as long as its longest sound.
@@ -97,25 +97,7 @@ class Transcripts(Counted):
         """The number of different letters, with the blank."""
         return len(self.schema.classes)
 
-    @property
-    def count(self) -> int:
-        """The number of samples to train on."""
-        return len(self.train)
-
-    @property
-    def test_count(self) -> int:
-        """The number of held-out samples."""
-        return len(self.test)
-
-    def batch(self, indices: Indices) -> Batch:
-        """Return these samples to train on."""
-        return self._batch(self.train[indices].tolist())
-
-    def test_batch(self, indices: Indices) -> Batch:
-        """Return these held-out samples."""
-        return self._batch(self.test[indices].tolist())
-
-    def _batch(self, places: list[int]) -> Batch:
+    def _batch(self, places: np.ndarray) -> Batch:
         preprocessing, numbers = self.schema.preprocessing, {one: at for at, one in enumerate(self.schema.classes)}
         assert preprocessing is not None
         lengths = np.array([_length(self.headers[place], preprocessing.rate) for place in places], np.int64)

@@ -102,14 +102,6 @@ def has_targets_per_position(samples: object) -> bool:
     return bool(getattr(samples, "per_position", False))
 
 
-class Table(DescribedSamples, Protocol):
-    """Samples of the kind table."""
-
-    @property
-    def cardinalities(self) -> tuple[int, ...]:
-        """For each column of ids a number that all of them are less than."""
-
-
 @native_arguments
 class Form(NamedTuple):
     """What a model must know of its samples. With it, the model can be built and used without the data.
@@ -186,7 +178,16 @@ def in_files(rows: Rows) -> bool:
     return isinstance(array, np.memmap)
 
 
-class Converted:
+class LazyRows:
+    """A base class of `Rows` that are read or computed only when they are asked for."""
+
+    shape: tuple[int, ...]
+
+    def __len__(self) -> int:
+        return self.shape[0]
+
+
+class Converted(LazyRows):
     """Rows that pass through `convert` when they are read. It must keep their number and order, and take none, too.
 
     If it treats each position of a field alone, `shift` says where the axes of space are in `rows`: 1 if the channels
@@ -199,9 +200,6 @@ class Converted:
         self.shape, self.dtype = (len(rows), *none.shape[1:]), none.dtype
         self.in_files = in_files(rows)
 
-    def __len__(self) -> int:
-        return self.shape[0]
-
     def __getitem__(self, indices: Indices) -> np.ndarray:
         return self.convert(np.asarray(self.rows[indices]))
 
@@ -212,7 +210,7 @@ class Converted:
         return Converted(window_of(self.rows, axis + self.shift, part), self.convert, self.shift)
 
 
-class Joined:
+class Joined(LazyRows):
     """The rows of several arrays, one array after another. They differ in their numbers of rows alone."""
 
     def __init__(self, arrays: Sequence[Rows]):
@@ -221,9 +219,6 @@ class Joined:
         self.shape = (int(self.ends[-1]), *arrays[0].shape[1:])
         self.dtype = arrays[0].dtype
         self.in_files = any(map(in_files, arrays))
-
-    def __len__(self) -> int:
-        return self.shape[0]
 
     def __getitem__(self, indices: Indices) -> np.ndarray:
         rows = positions(indices, len(self))
@@ -239,16 +234,13 @@ class Joined:
         return Joined([window_of(array, axis, part) for array in self.arrays])
 
 
-class Picked:
+class Picked(LazyRows):
     """The rows at some places of other rows."""
 
     def __init__(self, rows: Rows, places: np.ndarray):
         self.rows, self.places = rows, places
         self.shape, self.dtype = (len(places), *rows.shape[1:]), rows.dtype
         self.in_files = in_files(rows)
-
-    def __len__(self) -> int:
-        return self.shape[0]
 
     def __getitem__(self, indices: Indices) -> np.ndarray:
         return np.asarray(self.rows[self.places[positions(indices, len(self))]])
@@ -258,7 +250,7 @@ class Picked:
         return Picked(window_of(self.rows, axis, part), self.places)
 
 
-class Stacked:
+class Stacked(LazyRows):
     """Several arrays as the channels of one. They have the same first `axes`, by default all; the rest are channels."""
 
     def __init__(self, arrays: Sequence[Rows], axes: int | None = None):
@@ -267,9 +259,6 @@ class Stacked:
         self.shape = (*arrays[0].shape[: self.axes], sum(self._widths))
         self.dtype = np.result_type(*{np.dtype(array.dtype) for array in arrays})
         self.in_files = any(map(in_files, arrays))
-
-    def __len__(self) -> int:
-        return self.shape[0]
 
     def __getitem__(self, indices: Indices) -> np.ndarray:
         parts = zip((np.asarray(array[indices]) for array in self.arrays), self._widths, strict=True)
@@ -336,3 +325,31 @@ class Counted:
 
     def __bool__(self) -> bool:
         return True  # also if all samples are held out
+
+
+class RowSamples(Counted):
+    """A base class of samples that have one row each, in `train` or in `test`. `_batch` turns rows into a batch."""
+
+    train: Rows
+    test: Rows
+
+    @property
+    def count(self) -> int:
+        """The number of samples to train on."""
+        return len(self.train)
+
+    @property
+    def test_count(self) -> int:
+        """The number of held-out samples."""
+        return len(self.test)
+
+    def batch(self, indices: Indices) -> Any:
+        """Return these samples to train on."""
+        return self._batch(self.train[positions(indices, self.count)])
+
+    def test_batch(self, indices: Indices) -> Any:
+        """Return these held-out samples."""
+        return self._batch(self.test[positions(indices, self.test_count)])
+
+    def _batch(self, rows: np.ndarray, /) -> Any:
+        raise NotImplementedError

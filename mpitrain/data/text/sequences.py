@@ -15,8 +15,7 @@ import numpy as np
 from mpitrain.data.loading.cache import Draft
 from mpitrain.data.loading.holdout import Chosen, Subset, by_class
 from mpitrain.data.loading.request import Request
-from mpitrain.data.samples.batch import Batch
-from mpitrain.data.samples.protocols import Counted, Indices, Rows, SampleKind, in_files
+from mpitrain.data.samples.protocols import Rows, RowSamples, SampleKind, in_files
 from mpitrain.data.samples.report import Report
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.text.corpus import join_scratch
@@ -137,7 +136,7 @@ def split(request: Request, identity: Sequence[Any], spans: np.ndarray, train: i
 
 
 @dataclass(frozen=True, eq=False)
-class Sequences(Counted):
+class Sequences(RowSamples):
     """Samples of ids, padded on the right. The rows of `train` and `test` say where each sequence is in `tokens`."""
 
     name: str
@@ -172,30 +171,9 @@ class Sequences(Counted):
         return self.length
 
     @property
-    def count(self) -> int:
-        """The number of samples to train on."""
-        return len(self.train)
-
-    @property
-    def test_count(self) -> int:
-        """The number of held-out samples."""
-        return len(self.test)
-
-    @property
     def streamed(self) -> bool:
         """Whether the tokens are read from a file when a batch asks."""
         return in_files(self.tokens)
-
-    def batch(self, indices: Indices) -> Batch:
-        """Return these samples to train on."""
-        return self._batch(self.train[indices])
-
-    def test_batch(self, indices: Indices) -> Batch:
-        """Return these held-out samples."""
-        return self._batch(self.test[indices])
-
-    def _batch(self, spans: np.ndarray) -> Batch:
-        raise NotImplementedError
 
     def _padded(self, spans: np.ndarray, padding: int, length: int) -> np.ndarray:
         """Return the sequences at `spans` (n, 2) as (n, length)."""

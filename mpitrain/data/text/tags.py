@@ -257,6 +257,6 @@ def read_tagged(request: Request, pieces: list[Piece], source: Any, columns: Seq
 def predicted_tags(schema: Schema, samples: TaggedTexts, outputs: Iterable[np.ndarray]) -> Predictions:
     """Return the tag of each word, and its probability."""
     masks = (samples.test_batch(slice(at, at + 1)).target_mask for at in range(samples.test_count))
-    firsts = (logits[np.flatnonzero(mask)] for logits, mask in zip(outputs, masks, strict=True))  # type: ignore[arg-type]
+    firsts = (logits[np.flatnonzero(mask)] for logits, mask in zip(outputs, masks, strict=True))
     answers = (answer for logits in firsts for answer in likeliest(schema.classes, logits))
     return Predictions({"sentence": int, "word": str, "tag": str, "probability": float}, answers)

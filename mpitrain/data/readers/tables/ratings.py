@@ -33,7 +33,13 @@ from mpitrain.data.readers.tables.rating_columns import MOST_IDS, columns_of, ro
 from mpitrain.data.readers.tables.table import Table
 from mpitrain.data.readers.tables.tally import Tally
 from mpitrain.data.samples.normalise import HUGE, Statistics
-from mpitrain.data.samples.protocols import Converted, Counted, Indices, Rows, SampleKind, in_files, positions
+from mpitrain.data.samples.protocols import (
+    Converted,
+    Rows,
+    RowSamples,
+    SampleKind,
+    in_files,
+)
 from mpitrain.data.samples.report import Report
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.samples.shuffle import Order, epoch_order, mixed, order_of_many
@@ -46,7 +52,7 @@ IN_CACHE = 1 << 13  # hashes that are computed together
 
 
 @dataclass(frozen=True, eq=False)
-class Ratings(Counted):
+class Ratings(RowSamples):
     """Inputs are (float32 (n, features), int64 (n, columns)), targets float32 (n,), 1 for liked.
 
     A row of `train` and `test` has the normalised features, the ids, and whether the item was liked.
@@ -74,34 +80,16 @@ class Ratings(Counted):
         return self.schema.shape
 
     @property
-    def count(self) -> int:
-        """Ratings to train on."""
-        return len(self.train)
-
-    @property
-    def test_count(self) -> int:
-        """Ratings held out."""
-        return len(self.test)
-
-    @property
     def streamed(self) -> bool:
         """Whether rows are read from the cache when a batch asks."""
         return in_files(self.train)
-
-    def batch(self, indices: Indices) -> tuple[tuple[np.ndarray, np.ndarray], np.ndarray]:
-        """Return these rows of the part to train on."""
-        return self._batch(self.train, indices)
-
-    def test_batch(self, indices: Indices) -> tuple[tuple[np.ndarray, np.ndarray], np.ndarray]:
-        """Return these rows of the part held out."""
-        return self._batch(self.test, indices)
 
     def order_of_epoch(self, global_batch: int, seed: int, epoch: int) -> Order:
         """Return the order of the ratings to train on in an epoch."""
         return (order_of_many if self.from_path else epoch_order)(self.count, seed, epoch)
 
-    def _batch(self, part: Rows, indices: Indices) -> tuple[tuple[np.ndarray, np.ndarray], np.ndarray]:
-        rows, features = part[positions(indices, len(part))], self.shape[0]
+    def _batch(self, rows: np.ndarray) -> tuple[tuple[np.ndarray, np.ndarray], np.ndarray]:
+        features = self.shape[0]
         inputs = rows[:, :features].astype(np.float32), rows[:, features:-1].astype(np.int64)
         return inputs, rows[:, -1].astype(np.float32)
 
@@ -174,7 +162,7 @@ def read_ratings(table: Table) -> Ratings:
             judged_rows=judged,
             edition=request.rules.edition,
         )
-    encoder = RatingsEncoder(request, schema, columns, prepared, found, labelled=bool(targets))
+    encoder = RatingsEncoder(request, schema, columns, found, labelled=bool(targets))
     if request.schema is None:
         assert split is not None
         raw = Converted(Subset(cells, split, held_out=False), encoder.features)
@@ -319,7 +307,6 @@ class RatingsEncoder:
         request: Request,
         schema: Schema,
         columns: Sequence[Column],
-        prepared: Prepared,
         found: Sequence[Any],
         labelled: bool,
     ):
