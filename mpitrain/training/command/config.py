@@ -21,7 +21,6 @@ from mpitrain.data.samples.schema import Schema
 from mpitrain.errors import UsageError
 from mpitrain.models import MODELS, Model, Recipe
 from mpitrain.models.catalogue import PER_POSITION, SUITED, suited_model
-from mpitrain.models.forecast import FromPersistence
 from mpitrain.models.recipe import FINE_TUNING
 from mpitrain.nn.layer import Layer
 from mpitrain.optim import OPTIMISERS, SCALINGS
@@ -127,6 +126,8 @@ class Config(Options):
         network, forecast = self.entry.build(form, self.recipe), schema.forecast if schema else None
         if forecast is None or all(channel is None for channel in forecast.newest):
             return network
+        from mpitrain.models.forecast import FromPersistence
+
         return FromPersistence(network, forecast)
 
     @property
