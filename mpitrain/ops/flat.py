@@ -170,6 +170,7 @@ PARTS = 4  # of a vector at least, so that scratch is small beside it
 MASTERS = ("float32", "float64")
 HALVES = ("float16", "bfloat16")
 FLOATS = MASTERS + HALVES
+_ADDED_TYPES = ({"float64"}, {"float32"}, {"float32", "float16"}, {"float32", "bfloat16"})
 _FLOAT32 = np.dtype(np.float32)
 
 
@@ -231,10 +232,28 @@ def add_scaled(target: Array, factor: float, vector: Array, keep: float = 1.0) -
     if step := compiled_step(target, vector, float(factor), None, target):
         step.run("add_scaled", slice(None), (keep,))
         return
+    if namespace(target) is not np and _has_kernel(target, vector):
+        launch_or_note(partial(_launch_add_scaled, target, vector, keep, factor), (keep, factor))
+        return
     for tile in tiles_of(target):
         if keep != 1:
             target[tile] *= float(keep)
         target[tile] += (float(factor) * widened(vector[tile])).astype(target.dtype, copy=False)
+
+
+def _has_kernel(target: Array, vector: Array) -> bool:
+    """Return whether kernels/add_scaled.cu serves these arrays of a device."""
+    are_flat = target.shape == vector.shape and target.flags.c_contiguous and vector.flags.c_contiguous
+    return are_flat and {type_name(target.dtype), type_name(vector.dtype)} in _ADDED_TYPES
+
+
+def _launch_add_scaled(
+    target: Array, vector: Array, keep: float, factor: float, _: Array = NULL, live: Array = NULL
+) -> None:
+    wide = max(target.dtype, vector.dtype, key=lambda one: one.itemsize)
+    name = f"add_scaled_{type_name(target.dtype)}_{type_name(vector.dtype)}"
+    args = target, vector, wide.type(keep), wide.type(factor), live, np.int64(target.size)
+    launch(namespace(target), "add_scaled.cu", name, blocks(-(-target.size * wide.itemsize // PACK)), THREADS, args)
 
 
 def accumulate(state: Array, vector: Array) -> None:
@@ -374,16 +393,37 @@ def compiled_step(
 
 
 class Postponed:
-    """Stands for the `scale` of a step on a device. The step's kernels are then noted with their numbers, not launched.
+    """A context in which steps on a device note their kernels, instead of launching them.
 
-    A CUDA graph can hold them, since `launch` lets them read these numbers and the scale from memory.
+    A CUDA graph can hold these, since `launch` lets them read their numbers and the scale from memory. The block must
+    use the device only by `add_scaled`, by steps of one kernel, and by the functions that it notes.
+
+    Attributes:
+        numbers: Those of all kernels.
+        scale: The factor on the gradients, which must be the same for all steps of optimisers in the block.
     """
 
     def __init__(self) -> None:
         self.numbers: list[float] = []
-        self._kernels: list[tuple[Callable[[Array, Array], None], int]] = []
+        self.scale: float | Array = 1.0
+        self._kernels: list[tuple[partial[None], int]] = []
 
-    def add(self, kernel: Callable[[Array, Array], None], numbers: Sequence[float]) -> None:
+    def __enter__(self) -> "Postponed":
+        self._token = POSTPONED.set(self)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        POSTPONED.reset(self._token)
+
+    @property
+    def kind(self) -> tuple[Any, ...]:
+        """What must be the same for one graph: the functions, and the addresses of the arrays that they are given."""
+        return tuple(
+            (kernel.func, *[one.data.ptr for one in kernel.args if namespace(one) is not np])
+            for kernel, _ in self._kernels
+        )
+
+    def add(self, kernel: partial[None], numbers: Sequence[float] = ()) -> None:
         """Note a function that launches a kernel, given the scale and its `numbers` on the device."""
         self._kernels.append((kernel, len(self.numbers)))
         self.numbers += numbers
@@ -392,6 +432,18 @@ class Postponed:
         """Launch the kernels. `numbers` is a float64 copy of all. If the `scale` is NaN, they change nothing."""
         for kernel, start in self._kernels:
             kernel(scale, numbers[start:])
+
+
+POSTPONED: ContextVar[Postponed | None] = ContextVar("postponed kernels", default=None)
+"""The `Postponed` whose block runs now."""
+
+
+def launch_or_note(kernel: partial[None], numbers: Sequence[float]) -> None:
+    """Call a function that launches a kernel with these `numbers`; or note it, within a `Postponed`."""
+    if (postponed := POSTPONED.get()) is None:
+        kernel()
+    else:
+        postponed.add(kernel, numbers)
 
 
 def launch_step(
@@ -410,8 +462,9 @@ def launch_step(
     It takes: values, gradients, the optimiser's own vectors, copy, bits of what decays, numbers, scale, live, count.
     If `live` is given, it reads the numbers there; see `Postponed`.
     """
-    if type(scale) is Postponed:
-        scale.add(partial(launch_step, name, values, gradients, own, copy, decayed, numbers), numbers)
+    if (postponed := POSTPONED.get()) is not None:
+        postponed.scale = scale
+        postponed.add(partial(launch_step, name, values, gradients, own, copy, decayed, numbers), numbers)
         return
     count = len(values)
     xp, each = namespace(values), PACK // values.dtype.itemsize

@@ -4,6 +4,8 @@ To look at each index would make the host wait. So kernels note the first bad on
 (kernels/indices.cuh), and `raise_bad_index` reads that where the host waits anyway, as at the end of a pass.
 """
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from types import ModuleType
 from typing import Any, NamedTuple
 
@@ -87,6 +89,17 @@ def nan_after_bad_index(number: Any) -> Any:
         if device[1] == device[0].cuda.Device().id and namespace(number) in (np, device[0]):
             number = device[0].where(_records[device][0] == 0, number, np.nan)
     return number
+
+
+@contextmanager
+def bad_indices_ignored() -> Iterator[None]:
+    """Forget the bad indices that kernels meet within a `with` block. One from before it is still raised later."""
+    saved = [(record, record.copy()) for record in _records.values()]
+    try:
+        yield
+    finally:
+        for record, before in saved:
+            record[...] = before
 
 
 def raise_bad_index() -> None:

@@ -42,17 +42,12 @@ class Average:
 
     def update(self) -> None:
         """Move the average towards the present values. Call this after each step."""
-        self._update(None)
-
-    def _update(self, postponed: flat.Postponed | None) -> None:
         self.updates += 1
         values, decay = self.values, self.last_decay
         self.kept *= decay
         take = values.dtype.type(1 - decay)
-        if postponed is not None:
-            return postponed.add(partial(self._launch, take), [1 - decay])
         if namespace(values) is not np:
-            return self._launch(take)
+            return flat.launch_or_note(partial(self._launch, take), [1 - decay])
         if step := flat.compiled_step(self.average, values, 1.0, None, self.average):
             step.run("average", slice(None), (take,))
             return None

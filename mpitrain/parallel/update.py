@@ -21,7 +21,6 @@ from mpitrain.engines.cores import check_same_products
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.nn.layout import Slot
-from mpitrain.ops.flat import Postponed
 from mpitrain.ops.norm import clip_factor, square_bins, sum_of_bins, sum_of_squares
 from mpitrain.optim import SGD, Adagrad, Adam, AdamW, Average, Clipped, Lion, LossScale, Optimiser, clip_norm
 from mpitrain.optim.groups import GroupedOptimiser, Segment
@@ -297,14 +296,14 @@ class Update:
         self.move(gradients, lr, clipped.scale)
         return True
 
-    def measure(self, gradients: Array) -> Clipped | None:
+    def measure(self, gradients: Array, known: Clipped | None = None) -> Clipped | None:
         """Return the norm and the factor of the gradients, or None if they are not finite. Collective.
 
-        The scale of the loss follows that answer.
+        The scale of the loss follows that answer. `known` is what `clipped` has given, if the host has read that.
         """
         if self.copies is not None:
             self.copies.unify(gradients)
-        clipped = self._clipped(gradients)
+        clipped = known or self.clipped(gradients)
         finite = self._note_norm(clipped)
         if self.loss_scale is not None:
             finite = bool(self.world.allreduce(np.array([int(finite)]), "min")[0])
@@ -329,7 +328,7 @@ class Update:
         else:
             self.optimiser.step(gradients, lr, scale, self.copy)
         if self.average is not None:
-            self.average._update(scale if type(scale) is Postponed else None)
+            self.average.update()
 
     @property
     def normalises(self) -> bool:
@@ -347,7 +346,7 @@ class Update:
 
     @property
     def can_be_postponed(self) -> bool:
-        """Whether `move` takes a `Postponed` as its scale: on a device, each segment then has one kernel."""
+        """Whether `move` may run within a `Postponed`: on a device, each segment then has one kernel."""
         return type(self.plain) in (SGD, Adam, AdamW, Lion, Adagrad) and self.copies is None
 
     @property
@@ -391,14 +390,14 @@ class Update:
 
     def search(self, loss: float, gradients: Array, evaluate: "Evaluate", lr: float) -> "Searched":
         """Take the step of an optimiser that `repeats_passes`; see `LBFGS.search`. Collective."""
-        self._note_norm(self._clipped(gradients))
+        self._note_norm(self.clipped(gradients))
         with self._stepping(self.idle is not None and self.idle.count_step(gradients)):
             searched: Searched = self.optimiser.search(loss, gradients, evaluate, lr)  # type: ignore[attr-defined]
         if self.average is not None and math.isfinite(searched.loss):
             self.average.update()
         return searched
 
-    def _clipped(self, gradients: Array, allreduce: Callable[[Array], Array] | None = None) -> Clipped:
+    def clipped(self, gradients: Array, allreduce: Callable[[Array], Array] | None = None) -> Clipped:
         """Take the norm. If it clips, each rank sums a share: that is quicker, and GPUs sum in another order."""
         world, scale = self.world, 1 / self.scale
         if self._reproducible and self.clip < math.inf:

@@ -113,7 +113,13 @@ def fitted_on(world, folder, ids, **options):
 @pytest.mark.thorough(except_for=["staged-options0"])
 @pytest.mark.parametrize(
     "options",
-    [{"clip": 0.5}, {"precision": "fp16", "microbatches": 2}, {"strategy": "gossip"}, {"shard": "optimiser"}],
+    [
+        {"clip": 0.5},
+        {"precision": "fp16", "microbatches": 2},
+        {"strategy": "gossip"},
+        {"strategy": "gossip", "precision": "fp16", "clip": 0.5},
+        {"shard": "optimiser"},
+    ],
 )
 @pytest.mark.parametrize("transport", ["staged", "nccl"])
 def test_graphs_in_parts_and_steps_ahead_have_the_bits_of_plain_steps(world, folder, transport, options):

@@ -1,9 +1,11 @@
 """Every optimiser without a line search on the emulated device walks as it does on the host, and waits for nothing."""
 
+import ml_dtypes
 import numpy as np
 import pytest
 
 import mpitrain.ops.emulated as xp
+from mpitrain.ops.flat import add_scaled
 from mpitrain.optim import OPTIMISERS, Average
 
 WEIGHTS = [slice(0, 40), slice(60, 60), slice(70, 200)]
@@ -40,3 +42,28 @@ def test_the_average_follows_as_on_the_host(dtype, count):
         average.values[...] = module.asarray(later)
         average.update()
     np.testing.assert_array_equal(averages[1].average.get(), averages[0].average)
+
+
+HALVES = [np.float16, ml_dtypes.bfloat16]
+
+
+@pytest.mark.kernels
+@pytest.mark.parametrize(
+    ("own", "added", "keep"),
+    [
+        (np.float64, np.float64, 0.7),
+        *((np.float32, added, 0.7) for added in (np.float32, *HALVES)),
+        *((own, np.float32, 1.0) for own in HALVES),
+    ],
+)
+def test_a_scaled_vector_is_added_with_the_roundings_of_numpy(own, added, keep):
+    target, vector = np.random.default_rng(0).standard_normal((2, 1003))
+    target, vector = target.astype(own), vector.astype(added)
+    wide = np.float64 if own is np.float64 else np.float32
+    expected = target * own(keep) + (wide(-0.3) * vector.astype(wide)).astype(own)
+    for part in (slice(0, 0), slice(0, 3), slice(0, 1003), slice(1, 1002)):
+        found = xp.asarray(target)
+        add_scaled(found[part], -0.3, xp.asarray(vector)[part], keep)
+        written = target.copy()
+        written[part] = expected[part]
+        assert found.get().tobytes() == written.tobytes()

@@ -326,6 +326,23 @@ def in_fit(options):
     say(seen)
 
 
+def gossip_step(options):
+    """What an ordinary step of gossip in `fit` gives the GPU, in order, without the messages and their mixing."""
+    trainer, seen = trainer_of(f"--strategy gossip --steps 8 --epochs 1 {options}"), []
+    begin = trainer.strategy.begin
+
+    def note(step):
+        names = [what.partition("_")[0] for what, _ in GPUS.log]
+        seen.append([name for name in names if not name.startswith(("waits for", "nccl", "mix"))])
+        GPUS.log.clear()
+        begin(step)
+
+    trainer.strategy.begin = note
+    with tempfile.TemporaryDirectory() as folder:
+        mpitrain.fit(trainer, path_of_rank_0(WORLD, folder), progress="none")
+    say(seen[6])
+
+
 def omitted_wait(which):
     """Whether steps that run ahead have the losses of plain ones, if one line with a wait is taken out."""
     from mpitrain import data, models, nn

@@ -71,7 +71,7 @@ def test_the_emulated_device_refuses_what_cupy_refuses(on_cupy):
         (4, "mesh", COUNTING, [1, True, 4]),
         (2, "message_with_gaps", {}, [[10, 11], [13, 14], [16, 17]]),
         pytest.param(2, "reduce_keeps", {}, 1 << 20, marks=gate),
-        (0, "virtual_step --strategy=gossip", COUNTING, [8, 8]),
+        (0, "virtual_step --strategy=gossip", COUNTING, [9, 8]),  # and the first rank's graph that measures
         pytest.param(0, "virtual_step --algorithm=ring", COUNTING, [8, 8], marks=gate),
         (0, "virtual_stream", COUNTING, "a virtual rank communicates or waits in a stream of its own, "),
         (0, "omitted_wait none", {}, True),
@@ -258,3 +258,18 @@ def test_an_allreduce_starts_before_the_rest_of_the_backward(on_cupy):
         on_cupy(2, "in_fit", "--model mlp --hidden 8 8 --bucket-bytes 64", MPITRAIN_CHECK="0", **COUNTING)
     )
     assert (given, ahead) == (["transfer", *["graph", "nccl collective"] * 3, "graph", "transfer", "host waits"], 2)
+
+
+@pytest.mark.parametrize(
+    ("ranks", "options"),
+    [
+        (1, "--model mlp"),
+        (2, "--model mlp --hidden 8"),
+        (2, "--model gpt --size nano --optimiser adamw"),
+        (3, "--model mlp --hidden 8 --optimiser lion"),
+    ],
+)
+def test_a_step_of_gossip_is_three_graphs_and_one_wait(on_cupy, ranks, options):
+    passes, measure, update = ["transfer", "graph", "cupy"], ["graph", "transfer", "host waits"], ["transfer", "graph"]
+    found = said(on_cupy(ranks, "gossip_step", options, MPITRAIN_CHECK="0", **COUNTING))
+    assert found == [[*passes, *measure, *update, "add"]]

@@ -20,6 +20,7 @@ OF_ONE_PROCESS = [
     ("nn/test_layer.py nn/test_loss.py nn/test_padding.py nn/test_gradient_check.py", ""),
     ("nn/test_blocks_on_device.py training/test_cuda_graph.py", ""),
     ("training/test_steps_ahead.py", ""),
+    ("training/test_graphed_updates.py", "not plain_steps or 1-options0 or 2-options5 or 3-options2 or 5-options3"),
     ("cli/test_use_on_devices.py", "not test_generate or llama or gpt2"),
     ("parallel/test_modules_as_layers.py", "emulated"),
     ("virtual/test_on_a_device.py", "not test_every_algorithm or allreduce-5"),

@@ -23,8 +23,8 @@ relaysum.py and adpsgd.py. mixing.py runs the rounds of a graph.
 
 import itertools
 import math
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any, cast
 
 import numpy as np
@@ -38,7 +38,7 @@ from mpitrain.parallel.strategies.corrections import FORGET, Drift, Offset, Step
 from mpitrain.parallel.strategies.longer_steps import LongerSteps
 from mpitrain.parallel.strategies.mixing import mixing_with_means, running_sums_of
 from mpitrain.parallel.strategies.own_models import OwnModels
-from mpitrain.parallel.strategies.strategy import Traits
+from mpitrain.parallel.strategies.strategy import Measurable, Traits
 from mpitrain.parallel.update import Update
 from mpitrain.world import World
 
@@ -68,6 +68,8 @@ class CorrectedGossip(OwnModels):
     longer_steps: LongerSteps | None = None
     heard_sums: Array | None = None  # of batch norm; see training/trainer/gossiped_statistics.py
     sums_of_both: Any = None  # as `Mixing.running_sums`, of the messages that carry model and gradients
+    _measured: Clipped | None = None  # this and the next are set within `measured`
+    _as_graph: Callable[[], AbstractContextManager[None]] = nullcontext
 
     def __init__(
         self,
@@ -104,13 +106,15 @@ class CorrectedGossip(OwnModels):
         sends_model = not sends_gradients or self.longer_steps is not None
 
         clipped = self._corrected_norm()
-        with OnePass(update.is_one_kernel, self.masters, self.gradients, getattr(self.longer_steps, "smoothed", None)):
-            self.drift.add_to(self.masters, lr)
-            moved = self._descend(lr, clipped)
-            if sends_model:
-                self.drift.before_mixing(self.masters)
-        if clipped is not None and self.longer_steps is not None:
-            self.longer_steps.measure_signal(self.gradients, self._norm, update.norm_of)
+        smoothed = getattr(self.longer_steps, "smoothed", None)
+        with self._as_graph():
+            with OnePass(update.is_one_kernel, self.masters, self.gradients, smoothed):
+                self.drift.add_to(self.masters, lr)
+                moved = self._descend(lr, clipped)
+                if sends_model:
+                    self.drift.before_mixing(self.masters)
+            if clipped is not None and self.longer_steps is not None:
+                self.longer_steps.measure_signal(self.gradients, self._norm, update.norm_of)
 
         with self.exchanging():
             work = None
@@ -134,11 +138,15 @@ class CorrectedGossip(OwnModels):
         if self.update.is_taken:
             return None
         self._scale = self.update.scale  # to measure may change it
-        if self.offset is not None:
-            self.offset.add_to(self.gradients, self._scale)
-        clipped = self.update.measure(self.gradients)
+        if self._measured is None:
+            self._add_offset()
+        clipped = self.update.measure(self.gradients, self._measured)
         self._norm = (self.update.norm or 0.0) * self._scale
         return clipped
+
+    def _add_offset(self) -> None:
+        if self.offset is not None:
+            self.offset.add_to(self.gradients, self.update.scale)
 
     def _descend(self, lr: float, clipped: Clipped | None) -> bool:
         """Let the optimiser take its limited or longer step. Return False if the gradients are not finite."""
@@ -192,6 +200,29 @@ class CorrectedGossip(OwnModels):
         self.world.gossip(self._both, self.number, algorithm=self.mixing.graph)
         self.masters[...] = self._both[:count]
         self.offset.learn_from(self._both[count:], 0.5 / window)
+
+    def measurable(self) -> Measurable | None:
+        return self if type(self) is CorrectedGossip else None  # a subclass may change the gradients before `learn`
+
+    def measure(self) -> list[Array]:
+        """Add the offset. Return the gradients' norm and factor, and what longer steps have left unread."""
+        self._add_offset()
+        unread = [] if self.longer_steps is None else [self.longer_steps.squares]
+        return [*self.update.clipped(self.gradients), *unread]
+
+    @contextmanager
+    def measured(
+        self, numbers: Sequence[float], as_graph: Callable[[], AbstractContextManager[None]]
+    ) -> Iterator[None]:
+        """Let the step in a `with` block go on from the `numbers` of `measure`, and update within `as_graph`."""
+        if self.longer_steps is not None:
+            self.longer_steps.take_squares(numbers[2])
+        self._measured = Clipped(*numbers[:2])
+        self._as_graph = as_graph
+        try:
+            yield
+        finally:
+            del self._measured, self._as_graph
 
     def take_loss(self, loss: Callable[[], float]) -> None:
         if self.limit.limit:

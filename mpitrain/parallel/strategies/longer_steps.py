@@ -16,9 +16,13 @@ Wang, Zhang, Wu and Johansson (From promise to practice, ICLR 2025) instead accu
 
 import math
 from collections.abc import Callable
+from functools import partial
+
+import numpy as np
 
 from mpitrain.base.array import Array, namespace
-from mpitrain.ops.flat import add_scaled
+from mpitrain.ops.flat import POSTPONED, add_scaled
+from mpitrain.ops.norm import sum_of_squares
 
 MOST_RANKS = 8
 """The most ranks for whose mean the steps are lengthened. With more, their models come too far apart."""
@@ -30,15 +34,29 @@ class LongerSteps:
     Attributes:
         smoothed: The running mean of the gradients, if the optimiser `is_adam`; else None.
         previous: The direction of the last gradient.
+        squares: Where a graph leaves the squared distance of the last two directions, so that the host need not wait.
         kept: The attribute for each of its entries in a checkpoint.
     """
 
     def __init__(self, like: Array, ranks: int, is_adam: bool):
         self._ranks = ranks
         self.previous = namespace(like).zeros_like(like)
-        self.signal = 1.0
+        self._signal = 1.0
+        self.squares = namespace(like).zeros(1, np.float64)
+        self._is_unread = False
         self.smoothed = namespace(like).zeros_like(like) if is_adam else None
         self.kept = {name: name for name in ("previous", "signal", "smoothed") if getattr(self, name) is not None}
+
+    @property
+    def signal(self) -> float:
+        """The running mean of the cosines. If the last one is still on a device, this waits for it."""
+        if self._is_unread:
+            self.take_squares(float(self.squares[0]))
+        return self._signal
+
+    @signal.setter
+    def signal(self, signal: float) -> None:
+        self._signal = signal
 
     @property
     def _ranks_in_mean(self) -> float:
@@ -70,7 +88,24 @@ class LongerSteps:
 
     def measure_signal(self, gradients: Array, norm: float, norm_of: Callable[[Array], float]) -> None:
         """Take the cosine from the difference that `compare` has left, and keep the new direction."""
-        if norm:
-            cosine = 1 - norm_of(self.previous) ** 2 / 2
-            self.signal += (min(1.0, abs(cosine)) - self.signal) / 5
-            add_scaled(self.previous, 1 / norm, gradients, 0.0)
+        if not norm:
+            return
+        if (postponed := POSTPONED.get()) is None:
+            self._take_distance(norm_of(self.previous))
+        else:
+            postponed.add(partial(self._write_squares))
+            self._is_unread = True
+        add_scaled(self.previous, 1 / norm, gradients, 0.0)
+
+    def take_squares(self, squares: float) -> None:
+        """Take the number that the host has read from `squares`, unless the signal has it already."""
+        if self._is_unread:
+            self._is_unread = False
+            self._take_distance(math.sqrt(squares))
+
+    def _write_squares(self, *_: Array) -> None:
+        self.squares[...] = sum_of_squares(self.previous)
+
+    def _take_distance(self, distance: float) -> None:
+        cosine = 1 - distance**2 / 2
+        self.signal += (min(1.0, abs(cosine)) - self.signal) / 5

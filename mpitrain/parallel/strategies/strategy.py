@@ -14,8 +14,8 @@ with one of the short files beside this one.
 
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
-from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Protocol
 
 import numpy as np
 
@@ -87,6 +87,21 @@ class Traits(NamedTuple):
     corrects_steps: bool = False
     is_robust: bool = False
     most_lost: float = 1.0
+
+
+class Measurable(Protocol):
+    """A strategy on a device whose `step` decides on the host, by a few numbers that can be read at once."""
+
+    def measure(self) -> list[Array]:
+        """Launch the kernels with which a step begins, and return its numbers, each in an array. Nothing waits.
+
+        A graph repeats the kernels while the update's `clip` and `scale` stay. They may change only the gradients.
+        """
+
+    def measured(
+        self, numbers: Sequence[float], as_graph: Callable[[], AbstractContextManager[None]]
+    ) -> AbstractContextManager[None]:
+        """Let the `step` in a `with` block go on from these `numbers`. `as_graph` makes a graph of a `Postponed`."""
 
 
 class Strategy(NativeArguments):
@@ -298,6 +313,10 @@ class Strategy(NativeArguments):
 
     def recordable(self) -> "BucketedStrategy | None":
         """Return the sums of buckets, if a step only waits for these and applies the update. A graph can hold that."""
+        return None
+
+    def measurable(self) -> Measurable | None:
+        """Return the strategy itself, if graphs can hold its update although the host decides in each step."""
         return None
 
     def scored(self, loss_sum: Any, score_sum: Any) -> None:

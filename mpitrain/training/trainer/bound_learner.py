@@ -171,6 +171,10 @@ class BoundLearner(LearnerState):
             return None
         if self.device.on_host:
             return ReplayedSteps(*parts, self.writes.is_passive) if ReplayedSteps.suits(*parts[:2]) else None
+        if (measurable := self.strategy.measurable()) is not None:
+            from mpitrain.training.trainer.graphed_updates import GraphedUpdates
+
+            return GraphedUpdates(*parts, measurable) if GraphedUpdates.suits(self.passes) else None
         from mpitrain.training.trainer.steps_ahead import StepsAhead
 
         return StepsAhead(*parts) if StepsAhead.suits(self.passes) else None

@@ -9,7 +9,7 @@ has its own graph. A pass is cut into several graphs where the host must act:
 Virtual ranks launch their graphs in streams of their own, and then let the forward's simulated time pass. Meanwhile
 the other ranks launch theirs, so all run side by side before the host waits for the first.
 
-records.py has the guard and the checks, and steps_ahead.py adds the update.
+records.py has the guard and the checks, and steps_ahead.py or graphed_updates.py adds the update.
 """
 
 import sys
@@ -30,7 +30,7 @@ from mpitrain.nn.loss import Scored
 from mpitrain.nn.modules.random_numbers import RandomNumbers
 from mpitrain.nn.padding import reads_mask_on_host
 from mpitrain.ops.dropout import counting_from
-from mpitrain.ops.indices import nan_after_bad_index
+from mpitrain.ops.indices import bad_indices_ignored, nan_after_bad_index
 from mpitrain.ops.tape.traced import flattened, mapped
 from mpitrain.parallel.strategies.buckets import BucketedStrategy
 from mpitrain.parallel.strategies.strategy import Strategy
@@ -78,6 +78,7 @@ class GraphedPasses(Passes):
     Attributes:
         graphs: Records and launches them.
         guard: Watches what they depend on.
+        were_graphs: Whether the last passes have run in `graphs`. Only then `sums` has their sums of loss and score.
         update: Is set while a step is launched whose results are read late. Its last graph may hold this.
     """
 
@@ -91,7 +92,8 @@ class GraphedPasses(Passes):
         self.update: RecordedUpdate | None = None
         self._recorded_update: RecordedUpdate | None = None  # the last one that a graph has held
         self._feed: Feed | None = None
-        self._sums = self.replica.device.xp.zeros(3, np.float64)  # of loss and score; the loss, or NaN for a bad index
+        self.were_graphs = False
+        self.sums = self.replica.device.xp.zeros(3, np.float64)  # of loss and score; the loss, or NaN for a bad index
         self._reads_masks = reads_mask_on_host(self.replica.model)
         self._classes = 0  # of the network's output, if the loss takes labels
         self._reads: list[str] = []  # of the step or the samples of a call, by the user's code
@@ -123,7 +125,9 @@ class GraphedPasses(Passes):
             self._launch_or_run(batches, step, counted)
 
     def _launch_or_run(self, batches: Batches, step: int, counted: Totals) -> None:
-        if (feed := self._feed_for(batches, step)) is None:
+        feed = self._feed_for(batches, step)
+        self.were_graphs = feed is not None
+        if feed is None:
             return super().forward_and_backward(batches, step, counted)
         self._note_step(batches, step)
         self._step = step
@@ -144,7 +148,7 @@ class GraphedPasses(Passes):
             counters = np.concatenate(([step], samples), dtype=np.int64)
             given = Given(batch, moves, counters, np.array([scale]) if is_masked else None, numbers)
             call = self._graphed_call(True, self.options.seed, step, samples, counts=counts, sample_weight=weight)
-            work = partial(self._pass, feed, batch, call, scale, number, update)
+            work = partial(self._pass, feed, batch, call, scale, self.strategy.update.scale, number, update)
             kind = None if is_masked else scale, weight, number == 0, number == last, update and update.kind
             if found := self.graphs.run(work, given, (*kind, self._sum_weight), compares=number == 0)[1]:
                 # The next graph may overwrite them, and each would keep a block of the graphs' pool from being freed.
@@ -204,6 +208,7 @@ class GraphedPasses(Passes):
             with (
                 nullcontext() if self.options.graphs else suppress(MemoryError),  # unasked, it must not end a run
                 self._without_lockstep(),
+                bad_indices_ignored(),  # the pass may be that of a step which has raised for one
                 nullcontext() if self.statistics is None else self.statistics.message_kept(),
                 nullcontext() if self._recorded_update is None else self._recorded_update.switched_off(),
             ):
@@ -218,11 +223,15 @@ class GraphedPasses(Passes):
         on_host: Batch,
         call: Call,
         scale: float,
+        loss_scale: float,
         number: int,
         update: "RecordedUpdate | None",
         given: Given,
     ) -> tuple[Any, Summands]:
-        """Do all between a microbatch and its gradients, and the `update` if any. Return its loss, and its terms."""
+        """Do all between a microbatch and its gradients, and the `update` if any. Return its loss, and its terms.
+
+        A check repeats this later, so it must read nothing that changes from step to step, such as the `loss_scale`.
+        """
         replica = self.replica
         graphs = self.graphs
         batch = given.batch._replace(inputs=feed.inputs(given.batch.inputs, given.counters[1:], given.moves))
@@ -233,7 +242,7 @@ class GraphedPasses(Passes):
         def add_heard(layer: Any, is_backward: bool, sums: Array, recomputing: bool = False) -> Array:
             assert self.statistics is not None
             heard_calls.append((layer, is_backward, recomputing))
-            return self.statistics.with_heard(layer, is_backward, sums)
+            return self.statistics.with_heard(layer, is_backward, sums, loss_scale)
 
         def loss(output: Any, batch: Batch, call: Call) -> Scored:
             if replica.objective.takes_labels:
@@ -287,17 +296,17 @@ class GraphedPasses(Passes):
         """Add a microbatch's sums of loss and score to the step's. After the last, let the strategy have them."""
         for place, one in enumerate(sums):
             one = float(one) if namespace(one) is np else one
-            self._sums[place] = self._sums[place] + one if number else one
+            self.sums[place] = self.sums[place] + one if number else one
         if number < self.gradients.microbatches - 1:
             return
-        self._sums[2] = nan_after_bad_index(self._sums[0])
+        self.sums[2] = nan_after_bad_index(self.sums[0])
         if update is None:
             self.graphs.later(self._tell_sums)
         else:
-            update.take_sums(*self._weighted(self._sums[2], self._sums[1]))
+            update.take_sums(*self._weighted(self.sums[2], self.sums[1]))
 
     def _tell_sums(self) -> None:
-        loss_sum, score_sum, marked = self._sums.copy()
+        loss_sum, score_sum, marked = self.sums.copy()
         self.own_sums = loss_sum, score_sum
         self.strategy.scored(*self._weighted(loss_sum if self.update is None else marked, score_sum))
 

@@ -7,6 +7,7 @@
 
     replayed_steps.py    on a CPU, replays a record of the passes
     steps_ahead.py       on a GPU, launches passes and update as graphs, and reads the results up to three steps later
+    graphed_updates.py   on a GPU, if the strategy decides on the host: graphs, too, and one wait in each step
     line_search.py       for L-BFGS, repeats the passes within the update
 
 No executor knows the trainer. A strategy declares what it offers them.
@@ -112,14 +113,14 @@ class Executor:
     def note_step(self, step: Step) -> None:
         """Take note of a step that another executor has taken, to prepare for later ones like it."""
 
-    def _await_passes(self) -> None:
-        """Wait until the device has done the passes, and tell the update which parameters have no gradient.
-
-        Raises:
-            IndexOutOfRange: The device has met such an index.
-        """
-        self.passes.replica.check_bound()
+    def wait_for_device(self) -> None:
+        """Wait until a device has done the passes. Raise `IndexOutOfRange` if it has met such an index."""
         wait_for_passes(self.passes.world)
+
+    def _await_passes(self) -> None:
+        """Wait until the device has done the passes, and tell the update which parameters have no gradient."""
+        self.passes.replica.check_bound()
+        self.wait_for_device()
         self.passes.clock.lag()
         if self.unused is not None:
             self.unused.find()

@@ -80,13 +80,13 @@ class GossipedStatistics:
     def add_heard(self, layer: Any, is_backward: bool, sums: Array, recomputing: bool = False) -> Array:
         """Return a layer's `sums` plus those that have been heard, and keep the result for the next message."""
         self.count_calls([(layer, is_backward, recomputing)])
-        return self.with_heard(layer, is_backward, sums)
+        return self.with_heard(layer, is_backward, sums, self._update.scale)
 
-    def with_heard(self, layer: Any, is_backward: bool, sums: Array) -> Array:
-        """Do the device's part of `add_heard`, which a CUDA graph can record."""
+    def with_heard(self, layer: Any, is_backward: bool, sums: Array, loss_scale: float) -> Array:
+        """Do the device's part of `add_heard`, which a CUDA graph can record, in a pass with this scale of the loss."""
         places = self._places[layer.path]
         xp = namespace(sums)
-        place, scale = (places.backward, self._update.scale) if is_backward else (places.forward, 1.0)
+        place, scale = (places.backward, loss_scale) if is_backward else (places.forward, 1.0)
         total = sums + scale * self._heard[place]
         self._message[place] = xp.where(xp.isfinite(total), total / scale, self._message[place])  # fp16 overflows
         return total

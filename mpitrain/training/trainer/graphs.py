@@ -73,6 +73,8 @@ class Uploads:
 
     def send(self, arrays: Sequence[Any], inputs: Inputs) -> None:
         """Give `inputs` these `arrays` in the order of the current stream."""
+        if not arrays:
+            return
         current = self._xp.cuda.get_current_stream()
         nbytes = inputs.block.size
         memory = self._pinned.popleft()[1] if self._pinned and self._pinned[0][0].done else None

@@ -73,10 +73,10 @@ class RecordedUpdate:
         update = self._strategy.update
         if is_first and self._buffers.size:
             self._good_buffers[...] = self._buffers
-        self._postponed = Postponed()
         self._is_handed_over = False
         self.marks = []
-        update.move(strategy.gradients, lr, self._postponed)
+        with Postponed() as self._postponed:
+            update.move(strategy.gradients, lr, 1.0)  # the GPU finds the true scale
         self.kind = update.clip, update.scale
         strategy.write_asked()
 
@@ -120,7 +120,7 @@ class RecordedUpdate:
             self._graphs.between(strategy.world._repeated_sum(squares))
             return squares
 
-        norm, scale = strategy.update._clipped(strategy.gradients, allreduce)
+        norm, scale = strategy.update.clipped(strategy.gradients, allreduce)
         decide(strategy.header[:IN_HEADER], norm, scale, self._alive, self.results)
         self._postponed.launch(scale, numbers)
         if self._buffers.size:
