@@ -28,36 +28,12 @@ UNNUMBERED = 2
 """The format of a manifest that names none."""
 
 
-def _add_number(manifest: Manifest) -> Manifest:
-    return manifest | {"format": 3}
-
-
-def _add_schema(manifest: Manifest) -> Manifest:
-    """Say that there is no schema. Such a run reads its data by the rules that it began with: see `reading.py`."""
-    return manifest | {"format": 4, "schema": ""}
-
-
-def _add_callbacks(manifest: Manifest) -> Manifest:
-    """Change only the number: such a run has no frozen parameters and no callbacks. See also `migrate_epoch`."""
-    return manifest | {"format": 5}
-
-
-def _add_published(manifest: Manifest) -> Manifest:
-    """Change only the number: such a run has no pretrained model."""
-    return manifest | {"format": 6}
-
-
-def _add_instruction_set(manifest: Manifest) -> Manifest:
-    """Say that there is none: such a run is not reproducible."""
-    return manifest | {"format": 7, "instruction_set": ""}
-
-
 def _add_description(manifest: Manifest) -> Manifest:
     """Replace the text by which a run was known. That of the command line has its options.
 
     That of a program has only a checksum of its network. So it stays, as "text", and `run_texts.py` compares it.
     """
-    rest = {name: value for name, value in manifest.items() if name != "configuration"} | {"format": 8}
+    rest = {name: value for name, value in manifest.items() if name != "configuration"}
     text = manifest["configuration"]
     if "\na network of " not in text:
         options = {key.replace("-", "_"): value for key, value in tomllib.loads(text).items()}
@@ -69,21 +45,6 @@ def _add_description(manifest: Manifest) -> Manifest:
     return rest | {"description": {"caller": "program", "text": text}, "data": checksum}
 
 
-def _add_edition(manifest: Manifest) -> Manifest:
-    """Change only the number: `Schema.from_json` knows the edition of a schema that names none."""
-    return manifest | {"format": 9}
-
-
-def _add_learners(manifest: Manifest) -> Manifest:
-    """Change only the number: such a run has one learner, without a name."""
-    return manifest | {"format": 10}
-
-
-def _add_frozen_files(manifest: Manifest) -> Manifest:
-    """Say that there are none: the checkpoint's own files have the frozen weights."""
-    return manifest | {"format": 11, "frozen": {}}
-
-
 def _add_index(manifest: Manifest) -> Manifest:
     """Say that there is none: one rank makes it from the headers of the files.
 
@@ -93,7 +54,7 @@ def _add_index(manifest: Manifest) -> Manifest:
     for learner in run.get("learners", ()):
         for part in (run, learner) if learner.get("first_lr") is not None else ():
             part.get("options", {}).pop("lr", None)
-    return manifest | {"format": 12, "kinds": None, "holders": None} | ({"description": run} if run else {})
+    return manifest | {"kinds": None, "holders": None} | ({"description": run} if run else {})
 
 
 def migrate_epoch(sums: np.ndarray, predictions: int) -> np.ndarray:
@@ -104,21 +65,11 @@ def migrate_epoch(sums: np.ndarray, predictions: int) -> np.ndarray:
     return np.array([loss * predictions, score, samples, seconds, samples * predictions])
 
 
-def _add_padding_rule(manifest: Manifest) -> Manifest:
-    """Say that the state of its recurrent layers has passed through all padding."""
-    return manifest | {"format": 13, "old_padding": READS_PADDING}
-
-
 def _add_mask_rule(manifest: Manifest) -> Manifest:
     """Say that its recurrent layers did not reverse the mask. That matters only where a module may call them."""
     layers = (layer for one in manifest.get("description", {}).get("learners", ()) for layer in one["network"].values())
     containers = {layer["kind"] for layer in layers if "layers" in layer.get("settings", {})}
-    return {"old_padding": UNREVERSED_MASK if containers - {"Sequential"} else ""} | manifest | {"format": 14}
-
-
-def _raise_number_to_15(manifest: Manifest) -> Manifest:
-    """Change only the number: only the program's objects tell a PyTorch loop's wrappers. See torch/loop/loading.py."""
-    return manifest | {"format": 15}
+    return {"old_padding": UNREVERSED_MASK if containers - {"Sequential"} else ""} | manifest
 
 
 def _add_old_rules(manifest: Manifest) -> Manifest:
@@ -131,12 +82,7 @@ def _add_old_rules(manifest: Manifest) -> Manifest:
     is_program = manifest["description"].get("caller") == "program"  # the command has no model that has changed
     if is_program and (manifest["samples"] or {}).get("kind") not in NEVER_PADDED:
         rules.append(COUNTS_PADDING)
-    return manifest | {"format": 16, "old_padding": " ".join(rules)}
-
-
-def _raise_number_to_17(manifest: Manifest) -> Manifest:
-    """Change only the number: such a run has its lists by rows, and all attributes belong to its weights."""
-    return manifest | {"format": 17}
+    return manifest | {"old_padding": " ".join(rules)}
 
 
 def _add_scaled_rate(manifest: Manifest) -> Manifest:
@@ -144,7 +90,7 @@ def _add_scaled_rate(manifest: Manifest) -> Manifest:
     run = manifest["description"]
     if run.get("caller") == "command":
         run = run | {"options": run["options"] | {"scale_lr": True}}
-    return manifest | {"format": 18, "description": run}
+    return manifest | {"description": run}
 
 
 def _add_equal_weights(manifest: Manifest) -> Manifest:
@@ -152,41 +98,38 @@ def _add_equal_weights(manifest: Manifest) -> Manifest:
     run = manifest["description"]
     if run.get("options", {}).get("non_iid", "none") != "none":
         run = run | {"options": run["options"] | {"replica_weights": "equal"}}
-    return manifest | {"format": 19, "description": run}
+    return manifest | {"description": run}
 
 
-def _raise_number_to_20(manifest: Manifest) -> Manifest:
-    """Change only the number: joined.py converts the ledger of a joined run."""
-    return manifest | {"format": 20}
-
-
-MIGRATIONS: Mapping[int, Callable[[Manifest], Manifest]] = {
-    2: _add_number,
-    3: _add_schema,
-    4: _add_callbacks,
-    5: _add_published,
-    6: _add_instruction_set,
+MIGRATIONS: Mapping[int, Manifest | Callable[[Manifest], Manifest]] = {
+    2: {},
+    3: {"schema": ""},  # such a run reads its data by the rules that it began with: see command/reading.py
+    4: {},  # it has no frozen parameters and no callbacks; see also `migrate_epoch`
+    5: {},  # it has no pretrained model
+    6: {"instruction_set": ""},  # it is not reproducible
     7: _add_description,
-    8: _add_edition,
-    9: _add_learners,
-    10: _add_frozen_files,
+    8: {},  # `Schema.from_json` knows the edition of a schema that names none
+    9: {},  # it has one learner, without a name
+    10: {"frozen": {}},  # the checkpoint's own files have the frozen weights
     11: _add_index,
-    12: _add_padding_rule,
+    12: {"old_padding": READS_PADDING},  # the state of its recurrent layers has passed through all padding
     13: _add_mask_rule,
-    14: _raise_number_to_15,
+    14: {},  # only the program's objects tell a PyTorch loop's wrappers: see torch/loop/loading.py
     15: _add_old_rules,
-    16: _raise_number_to_17,
+    16: {},  # it has its lists by rows, and all attributes belong to its weights
     17: _add_scaled_rate,
     18: _add_equal_weights,
-    19: _raise_number_to_20,
+    19: {},  # joined.py converts the ledger of a joined run
 }
-"""For each older format, the function that turns its manifest into one of the next format."""
+"""For each older format, what turns its manifest into one of the next: the keys that it lacks, or a function."""
 
 
 def migrate(manifest: Manifest) -> Manifest:
     """Return a manifest in today's format. Raise `KeyError` for a format that has no migration."""
     while (found := manifest.get("format", UNNUMBERED)) != FORMAT:
-        manifest = MIGRATIONS[found](manifest)
+        migration = MIGRATIONS[found]
+        manifest = migration(manifest) if callable(migration) else manifest | deepcopy(migration)
+        manifest = manifest | {"format": found + 1}
     return manifest
 
 
