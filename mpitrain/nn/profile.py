@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from mpitrain.base.process import set_to
 from mpitrain.nn.container import Wrapper
 from mpitrain.nn.cost import owned, pass_flops
 from mpitrain.nn.hooks import hooked, is_hooked, replaced
@@ -124,11 +125,9 @@ class LayerProfile:
     def _code(self, path: str, tape: Tape | None, code: Callable[[Any], Any], x: Any) -> Any:
         """Run the code of a module, as `Conditions.watch`."""
         flops: list[float] = []
-        start, token = 0 if tape is None else len(tape.entries), LISTENER.set(flops.append)
-        try:
+        start = 0 if tape is None else len(tape.entries)
+        with set_to(LISTENER, flops.append):
             y = self.timed(path, False, code, x)
-        finally:
-            LISTENER.reset(token)
         self.rows[path].flops += sum(flops)
         if tape is not None and type(tape.entries) is list:
             self.rows[path].flops += 2 * sum(flops)

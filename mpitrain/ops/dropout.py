@@ -26,6 +26,7 @@ import numpy as np
 from mpitrain.base.array import Array, namespace
 from mpitrain.base.memory import empty
 from mpitrain.base.native import compiled, compiled_alike
+from mpitrain.base.process import set_to
 from mpitrain.ops.cast import for_kernel, wide_type
 from mpitrain.ops.gather import Origins
 from mpitrain.ops.launch import NULL, THREADS, blocks, in_packs, launch, type_name
@@ -108,11 +109,8 @@ def counters_on_device(xp: ModuleType, samples: Array, step: int) -> Array:
 @contextmanager
 def counting_from(counters: Array, samples: np.ndarray, step: int) -> Iterator[None]:
     """Make `counters_on_device` return these `counters` for these `samples` at this `step`, within the block."""
-    before = _placed.set((_made_of(namespace(counters), samples, step), counters))
-    try:
+    with set_to(_placed, (_made_of(namespace(counters), samples, step), counters)):
         yield
-    finally:
-        _placed.reset(before)
 
 
 def _made_of(xp: ModuleType, samples: np.ndarray, step: int) -> tuple[Any, ...]:

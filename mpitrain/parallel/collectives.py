@@ -25,6 +25,7 @@ import numpy as np
 from mpitrain.base.array import Array, namespace
 from mpitrain.base.memory import empty
 from mpitrain.base.messages.rank_names import grouped, numbered
+from mpitrain.base.process import set_to
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import CATALOGUE, LIBRARY, GraphLike, catalogued, find
 from mpitrain.engines.agreement import rows, texts
@@ -235,11 +236,8 @@ class AgreedCall(NamedTuple):
         """Return the result of one of the primitives below. It is recorded on all ranks, or on none."""
         if self.has_gradient:
             return collective(self.x, world=self.world, **options)
-        token = OPEN.set(())
-        try:
+        with set_to(OPEN, ()):
             y = collective(plain(self.x), world=self.world, **options)
-        finally:
-            OPEN.reset(token)
         return constant(y) if isinstance(self.x, Operand) else y
 
 

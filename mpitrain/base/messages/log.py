@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 
 from mpitrain.base.messages.escaping import for_terminal
+from mpitrain.base.process import set_to
 
 logger = logging.getLogger("mpitrain")
 
@@ -54,11 +55,6 @@ def printing() -> Iterator[None]:
         _FALLBACK.always, logger.propagate = before
 
 
-@contextmanager
-def notes_hidden() -> Iterator[None]:
+def notes_hidden() -> set_to:
     """Print no notes of this thread or virtual rank while this lasts. A program's own handlers still get them."""
-    token = _HIDES_NOTES.set(True)
-    try:
-        yield
-    finally:
-        _HIDES_NOTES.reset(token)
+    return set_to(_HIDES_NOTES, True)

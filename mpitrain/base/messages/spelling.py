@@ -4,17 +4,16 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
+from mpitrain.base.process import set_to
+
 _AS_FLAGS = ContextVar("as_flags", default=False)  # each thread and each virtual rank has its own
 
 
 @contextmanager
 def as_flags() -> Iterator[None]:
     """Let messages write options as flags, within a block or a decorated function."""
-    token = _AS_FLAGS.set(True)
-    try:
+    with set_to(_AS_FLAGS, True):
         yield
-    finally:
-        _AS_FLAGS.reset(token)
 
 
 def worded(with_flags: str, with_keywords: str) -> str:

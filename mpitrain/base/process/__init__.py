@@ -10,3 +10,23 @@ assignments.py          `dropout.p = 0` takes effect, or gets a warning
 capturing.py            whether the running code is being captured for a replay
 lazy_names.py           names whose modules are imported when they are first used
 """
+
+from contextvars import ContextVar
+from typing import Any
+
+
+class set_to:
+    """Give a context variable a value within a `with` block.
+
+    The passes of layers use this, and a class is quicker than a generator with `contextmanager`.
+    """
+
+    def __init__(self, variable: ContextVar[Any], value: Any):
+        self._variable = variable
+        self._value = value
+
+    def __enter__(self) -> None:
+        self._token = self._variable.set(self._value)
+
+    def __exit__(self, *details: object) -> None:
+        self._variable.reset(self._token)

@@ -16,6 +16,7 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.base.process import set_to
 from mpitrain.base.process.children import fork_safe
 
 BORROWED = fork_safe(RLock())
@@ -64,13 +65,9 @@ def put_back() -> Iterator[None]:
 @contextmanager
 def seeded(key: tuple[Any, ...], part: Any = None) -> Iterator[None]:
     """Seed the global generators by a `key` and a `part` of its work, and put them back at the end."""
-    with put_back():
-        token = _KEY.set(key)
-        try:
-            reseed(part)
-            yield
-        finally:
-            _KEY.reset(token)
+    with put_back(), set_to(_KEY, key):
+        reseed(part)
+        yield
 
 
 def reseed(part: Any) -> None:

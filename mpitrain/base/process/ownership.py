@@ -6,8 +6,7 @@ module has added to PYTHONPATH; or into any folder with a record that lists it, 
 
 import os
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from contextvars import ContextVar
 from enum import Enum
 from functools import lru_cache, partial
@@ -29,16 +28,6 @@ class Owner(Enum):
     PYTHON = "Python's standard library"
     LIBRARY = "an installed library"
     USER = "the user"
-
-
-@contextmanager
-def running_program(has_program: bool) -> Iterator[None]:
-    """Set `HAS_PROGRAM` within a block."""
-    token = HAS_PROGRAM.set(has_program)
-    try:
-        yield
-    finally:
-        HAS_PROGRAM.reset(token)
 
 
 def is_ours(code: Any) -> bool:

@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 
 from mpitrain.base.array import namespace
+from mpitrain.base.process import set_to
 from mpitrain.nn.declaration import Scope
 from mpitrain.nn.layer import RECORDING, Layer, Paused, named
 from mpitrain.nn.modules.layer_step import call_explicit
@@ -155,12 +156,9 @@ def _by_itself(layer: Layer, code: Code, arguments: Any) -> Any:
     recording, holders = present_recording(), Member.of(layer).holders
     recording.like = like = like_parameter(holders[0]) if holders else None
     is_wrapped = any(isinstance(x, Operand) for x in flattened(arguments)[0])
-    token = RECORDING.set(recording)
-    try:
+    with set_to(RECORDING, recording):
         results = code(mapped(lambda x: constant(fitted(x, like)) if _is_plain(x) else x, arguments))
         return results if is_wrapped else mapped(resolved, results)
-    finally:
-        RECORDING.reset(token)
 
 
 def _is_plain(x: Any) -> bool:

@@ -14,6 +14,7 @@ import numpy as np
 
 from mpitrain.base.array import Array, namespace
 from mpitrain.base.graph import Graph, arrays_of, map_arrays
+from mpitrain.base.process import set_to
 from mpitrain.base.process.capturing import tracked, with_effects
 from mpitrain.errors import UsageError
 from mpitrain.nn.container import joined
@@ -414,12 +415,9 @@ def in_a_loss(learning: Collection[int]) -> Iterator[None]:
     """Refuse the layers at these addresses while this lasts: the tape of a loss does not reach their parameters."""
     recording = Recording(None, INFERENCE, Conditions(), None)
     recording.learning = learning
-    token = RECORDING.set(recording)
-    try:
+    with set_to(RECORDING, recording):
         yield
         recording._report_writes()
-    finally:
-        RECORDING.reset(token)
 
 
 def check_thread(layer: Layer) -> None:

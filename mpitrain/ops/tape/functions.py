@@ -11,6 +11,7 @@ import numpy as np
 
 from mpitrain.base.array import Array, namespace
 from mpitrain.base.memory import empty
+from mpitrain.base.process import set_to
 from mpitrain.base.process.capturing import CAPTURE, one_call, with_effects
 from mpitrain.base.scalars import native
 from mpitrain.ops.cast import widened
@@ -221,14 +222,11 @@ def custom_gradient(function: Callable[..., Any]) -> Callable[..., Any]:
         inputs = [resolved(x) for x in arguments]
         tapes = tapes_in(inputs)
         given, named = mapped(partial(_lent, is_kept=bool(tapes)), (arguments, options))
-        token = OPEN.set(())
-        try:
+        with set_to(OPEN, ()):
             if CAPTURE.get() is None or not any(isinstance(x, Operand) for x in arguments):
                 returned = function(*given, **named)
             else:
                 returned = with_effects(_call_with, function, given, named)
-        finally:
-            OPEN.reset(token)
         if not (isinstance(returned, tuple) and len(returned) == 2 and callable(returned[1])):
             raise refusal(f"{name} returns a {type(returned).__name__}, expected its result and a backward function")
         if any_traced(returned[0]):

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from mpitrain.base.array import Array
+from mpitrain.base.process import set_to
 from mpitrain.ops.tape.moves import MASKS, unmoved
 from mpitrain.ops.tape.traced import Distributed, Operand, Traced, flattened, is_array, mapped
 
@@ -52,11 +53,8 @@ class Pooled(Distributed):
         operands = [x for x in flattened((arguments, options), local=False)[0] if is_array(x)]
         own, others = [x for x in operands if type(x) is Pooled], [x for x in operands if type(x) is not Pooled]
         masks = MASKS.get()
-        token = MASKS.set(masks if any(x.ndim > 1 for x in others) else None)
-        try:
+        with set_to(MASKS, masks if any(x.ndim > 1 for x in others) else None):
             results = function(*map(bare, arguments), **bare(options))
-        finally:
-            MASKS.reset(token)
 
         def marked(y: Any) -> Any:
             if type(y) is not Traced or y.shape[:1] != self.shape[:1]:

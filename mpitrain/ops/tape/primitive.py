@@ -17,6 +17,7 @@ import numpy as np
 
 from mpitrain.base.array import Array, namespace
 from mpitrain.base.memory import empty
+from mpitrain.base.process import set_to
 from mpitrain.base.process.capturing import CAPTURE, one_call
 from mpitrain.errors import UsageError
 from mpitrain.ops.cast import is_half, wide_type
@@ -257,11 +258,8 @@ def _guarded(name: str, line: str, pull: Function, depends: Sequence[Tape]) -> S
 
     def guarded(gradients: list[Array], sink: Any) -> list[Array | None]:
         outer = sorted({*depends, *tapes_in(gradients)}, key=lambda tape: tape.number)
-        token = OPEN.set(())
-        try:
+        with set_to(OPEN, ()):
             found = list(pull([plain(dy) for dy in gradients]))
-        finally:
-            OPEN.reset(token)
         for tape in outer:
             found = [dx if dx is None else record_step(tape, (), [dx], refuse)[0] for dx in found]
         return found

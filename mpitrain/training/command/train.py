@@ -11,7 +11,8 @@ from typing import Any, Literal
 
 from mpitrain.base.messages.log import logger
 from mpitrain.base.messages.spelling import as_flags
-from mpitrain.base.process.ownership import running_program
+from mpitrain.base.process import set_to
+from mpitrain.base.process.ownership import HAS_PROGRAM
 from mpitrain.data.catalogue import notes_of
 from mpitrain.data.editions import EDITION
 from mpitrain.data.samples.protocols import DescribedSamples
@@ -68,7 +69,7 @@ def run_training(
     shield(world)  # until the strategy is known
     with ExitStack() as at_the_end:
         # Strategies, algorithms and graphs may come from a user's file. No other code of a user runs here.
-        at_the_end.enter_context(running_program(".py" in config.toml()))
+        at_the_end.enter_context(set_to(HAS_PROGRAM, ".py" in config.toml()))
         world, device = at_the_end.enter_context(on_device(world, config.device))
         began = world.now()
         folder, key = None, ""
