@@ -266,8 +266,7 @@ def _like(tile: Array, scratch: Array) -> Array:
 def _column_sum(tile: Array, width: int) -> Array:
     """Of a tile, the sums of each column as float64; BLAS sums faster than `sum(axis=0)`."""
     ones = np.ones(len(tile), _wide(tile))
-    sums: Array = (ones @ tile).reshape(-1, width).sum(axis=0, dtype=np.float64)
-    return sums
+    return (ones @ tile).reshape(-1, width).sum(axis=0, dtype=np.float64)
 
 
 def _wide(array: Array) -> np.dtype[Any]:

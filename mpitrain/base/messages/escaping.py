@@ -11,7 +11,7 @@ import re
 import shlex
 import sys
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from typing import Any, TextIO
 
 CONTROLS = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028\u2029\u202a-\u202e\u2066-\u2069\ud800-\udfff]")
@@ -85,9 +85,6 @@ class EscapingStream:
 @contextmanager
 def escaped_output() -> Iterator[None]:
     """Let all that is printed meanwhile pass an `EscapingStream`."""
-    before = sys.stdout, sys.stderr
-    sys.stdout, sys.stderr = (stream and EscapingStream(stream) for stream in before)
-    try:
+    out, errors = (stream and EscapingStream(stream) for stream in (sys.stdout, sys.stderr))
+    with redirect_stdout(out), redirect_stderr(errors):
         yield
-    finally:
-        sys.stdout, sys.stderr = before

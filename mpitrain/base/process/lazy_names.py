@@ -48,8 +48,7 @@ class LazyTable(Mapping[str, T]):
 
     def __getitem__(self, key: str) -> T:
         module, _, name = self.homes[key].partition(":")
-        found: T = getattr(import_module(f"mpitrain.{module}"), name)
-        return found
+        return getattr(import_module(f"mpitrain.{module}"), name)
 
     def __contains__(self, key: object) -> bool:
         return key in self.homes

@@ -336,8 +336,5 @@ def _numbers(path: Path) -> dict[str, int]:
 
 def cpu_model() -> str:
     """Return the processor's name, as Linux has it."""
-    try:
-        found = re.search(r"^(?:model name|Model|cpu)\s*:\s*(.+)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
-    except OSError:
-        found = None
+    found = re.search(r"^(?:model name|Model|cpu)\s*:\s*(.+)$", _text(Path("/proc/cpuinfo")), re.MULTILINE)
     return found[1].strip() if found else platform.machine()

@@ -1,6 +1,7 @@
 """Run a schedule on virtual ranks without data: its time on any network, for any number of bytes, in little memory."""
 
 from collections.abc import Callable
+from contextlib import closing
 from fractions import Fraction
 from typing import Any, NamedTuple
 
@@ -44,11 +45,9 @@ def simulate(schedule: Schedule, nbytes: Number, network: Network | str = "flat"
     chunk = Fraction(nbytes) / schedule.chunks if isinstance(job.kernel.now, Fraction) else nbytes / schedule.chunks
     ends: list[Number] = []
     mains = [rank.spawn(_program(job, rank, schedule, chunk, ends)) for rank in job.ranks]
-    try:
+    with closing(job):
         job.kernel.run()
         check_all_ended(job, mains)
-    finally:
-        job.close()
     return max(ends, default=0)
 
 

@@ -8,6 +8,7 @@ the end         when all programs have ended, one has failed, or none can move a
 
 import time
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -97,11 +98,9 @@ def run(
     if begin is not None:
         begin(job)
     mains = [rank.spawn(_program(main, job, rank, outcome)) for rank in job.ranks]
-    try:
+    with closing(job):
         job.kernel.run()
         check_all_ended(job, mains)
-    finally:
-        job.close()
     for rank, main_task in zip(job.ranks, mains, strict=True):
         if rank.crashed is not None and main_task.ending is not None:
             outcome.crashed[rank.number] = rank.crashed  # type: ignore[assignment]

@@ -64,8 +64,7 @@ class Learning:
         binding = [arrays for layer in outline.holding for arrays in (layer.gradients, vars(layer).get("values"))]
         if outline.learning is None or not all(map(is_, binding, outline.learning.binding)):
             outline.learning = cls(outline, binding)
-        found: Learning = outline.learning
-        return found
+        return outline.learning
 
     def names_of(self, gradients: frozenset[int]) -> frozenset[str]:
         """Return the `names` of the parameters whose gradients have these addresses."""

@@ -215,8 +215,7 @@ def gather_range(strategy: Strategy, own: Array, span: slice) -> Array | None:
 def _counts_within(bucket: slice, span: slice, ranks: int) -> list[int]:
     """Return how many elements of a range within a `bucket` each rank has."""
     borders = bucket.start + np.arange(ranks + 1) * (bucket.stop - bucket.start) // ranks
-    counts: list[int] = np.diff(borders.clip(span.start, span.stop)).tolist()
-    return counts
+    return np.diff(borders.clip(span.start, span.stop)).tolist()
 
 
 def own_piece(span: slice, rank: int, size: int) -> slice:

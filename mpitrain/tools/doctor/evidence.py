@@ -249,8 +249,7 @@ def _describe(error: Exception, rank: int) -> str:
 def _record_of(finding: Finding, **more: Any) -> Record:
     """Return a finding as the report has it."""
     name, verdict, text, remedy = finding
-    record: Record = _without_private({"name": name, "verdict": verdict, "text": text, "remedy": remedy, **more})
-    return record
+    return _without_private({"name": name, "verdict": verdict, "text": text, "remedy": remedy, **more})
 
 
 def _job(here: Facts, ranks_by_host: Counter[str]) -> dict[str, Any]:

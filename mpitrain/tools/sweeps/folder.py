@@ -14,7 +14,7 @@ import os
 import shutil
 import uuid
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -129,11 +129,8 @@ class SweepFolder:
     @contextmanager
     def locked(self) -> Iterator[None]:
         """Make the folder if it is not there, and keep other jobs out of it. `UsageError` if one is in."""
-        held = RunFolder.at(self.path)
-        try:
+        with closing(RunFolder.at(self.path)):
             yield
-        finally:
-            held.close()
 
     def new_tickets(self) -> Path:
         """Make an empty folder for tickets. Its name is new, so no node has cached what an earlier job had in it."""

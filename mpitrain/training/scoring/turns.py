@@ -7,6 +7,7 @@ memory does not grow with the number of ranks. The other ranks pay two small all
 import pickle
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing
 from typing import Any
 
 import numpy as np
@@ -42,9 +43,8 @@ def in_order(world: World, turns: Iterator[Results], total: int, consume: Consum
         return own
 
     def results() -> Iterator[Any]:
-        bar = Bar(title, total, progress if world.rank == 0 else "none")
         waiting, due, done = dict[int, Any](), 0, 0
-        try:
+        with closing(Bar(title, total, progress if world.rank == 0 else "none")) as bar:
             while done < total:
                 own = agreed(world, lambda: checked(next(turns, {})))
                 done += int(world.allreduce(np.array([len(own)]))[0])
@@ -54,8 +54,6 @@ def in_order(world: World, turns: Iterator[Results], total: int, consume: Consum
                         yield waiting.pop(due)
                         due += 1
                 bar.show(done)
-        finally:
-            bar.close()
 
     every = results()
     try:

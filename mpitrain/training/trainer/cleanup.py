@@ -57,5 +57,4 @@ def close_unused(world: World) -> None:
 
 def _held(world: World) -> Held:
     """Return the world's list, which lives as long as the world does."""
-    held: Held = vars(world).setdefault("_held_by_trainers", [])
-    return held
+    return vars(world).setdefault("_held_by_trainers", [])

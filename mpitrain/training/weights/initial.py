@@ -87,8 +87,7 @@ def start_of(
     take_marks(model, start.weights)
     split = from_rank_0(world, lambda: _split_of_run(model, initial)) if start.weights else {}
     refuse_trained_on(world, start.samples, split)
-    start = start._replace(split=split)
-    return start
+    return start._replace(split=split)
 
 
 def _split_of_run(model: Layer, initial: Initial) -> Mapping[str, Any]:

@@ -85,8 +85,7 @@ def schema_of_weights(model: Layer) -> Schema | None:
         if notes.stored and isinstance(layer.values, ValuesOnDemand):
             return None
         if notes.schema is not None and layer.parameters():
-            schema: Schema = notes.schema
-            return schema
+            return notes.schema
     return None
 
 
