@@ -171,7 +171,10 @@ def saved_network(
 
     def options() -> Config | None:
         if run.is_file():
-            raise UsageError(f"{run}: a file, expected the folder of a run; for a file of weights, use nn.load_weights")
+            raise UsageError(
+                f"{run}: a file, expected the folder of a run; for a file of weights, use "
+                f"nn.load_weights(model, safetensors.numpy.load_file({str(run)!r}))"
+            )
         if world.rank == 0:
             refuse_torch(run)
         is_of_program = not RunFolder(run).config.exists() and (model is not None or RunFolder(run).saved_steps)

@@ -8,6 +8,7 @@ from functools import partial
 
 import numpy as np
 import pytest
+import safetensors.numpy
 from safetensors.numpy import load_file, save_file
 
 import mpitrain
@@ -260,6 +261,16 @@ def test_predict_normalises_as_the_training_did_also_without_mpi(tmp_path):
     ):
         with pytest.raises(UsageError, match=line):
             mpitrain.load(*arguments, **options)
+
+
+def test_load_refuses_a_file_with_a_call_that_loads_it(tmp_path):
+    training = trainer()
+    fit(training, tmp_path)
+    model = network()
+    with pytest.raises(UsageError, match="a file, expected the folder of a run; for a file of weights, use ") as caught:
+        mpitrain.load(tmp_path / "weights.safetensors", model)
+    eval(str(caught.value).partition(", use ")[2], {"nn": mpitrain.nn, "safetensors": safetensors, "model": model})
+    np.testing.assert_array_equal(model.layers["b"].values["weight"], dict(training.weights())["b.weight"])
 
 
 def test_predict_refuses_other_inputs_on_each_rank():
