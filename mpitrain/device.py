@@ -15,9 +15,12 @@ from mpitrain.errors import UsageError
 
 NAMES = ("cpu", "cuda", "emulated")
 TF32 = 80  # compute capability
-_OLDEST_OF_CUDA_13, _BLACKWELL = 75, 100  # compute capabilities
-_OLD_DRIVER, _UNAVAILABLE = 35, 46  # cudaErrorInsufficientDriver and cudaErrorDevicesUnavailable
-_COMPUTE_MODE, _EXCLUSIVE = 20, 3  # cudaDevAttrComputeMode and cudaComputeModeExclusiveProcess
+_OLDEST_OF_CUDA_13 = 75  # compute capability
+_BLACKWELL = 100  # compute capability
+_OLD_DRIVER = 35  # cudaErrorInsufficientDriver
+_UNAVAILABLE = 46  # cudaErrorDevicesUnavailable
+_COMPUTE_MODE = 20  # cudaDevAttrComputeMode
+_EXCLUSIVE = 3  # cudaComputeModeExclusiveProcess
 
 # CuPy prefers NVIDIA's wheels of CUDA 13 to all others, so they must go. PyTorch requires them from 2.11 on.
 _TAKE_CUDA_12 = (
@@ -53,10 +56,6 @@ class Device:
     def array(self, host: Any) -> Array:
         """A NumPy array's numbers on the device: a copy, but on the CPU the array itself."""
         return host if self.xp is np and host.__class__ is np.ndarray else self.xp.asarray(host)
-
-    def host(self, x: Array) -> Any:
-        """An array's numbers as a NumPy array: a copy, but on the CPU the array itself."""
-        return x if self.on_host else self.xp.asnumpy(x)
 
     def synchronize(self) -> None:
         """Waits until the device has done all that it was given."""
@@ -163,7 +162,8 @@ def _check_libraries(cupy: Any, index: int, capability: int) -> None:
         raise UsageError(
             "device cuda finds no NVRTC; load the cluster's CUDA module, or install CuPy with its extra [ctk]"
         ) from None
-    majors, driver = {"NVRTC": nvrtc[0]}, cupy.cuda.runtime.driverGetVersion()
+    majors = {"NVRTC": nvrtc[0]}
+    driver = cupy.cuda.runtime.driverGetVersion()
     with suppress(UsageError):  # collectives need no cuBLAS, and the first product says that it is missing
         majors["cuBLAS"] = int(cublas_version().partition(".")[0])
     gpu = f"GPU {index} has compute capability {capability / 10}"

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from refusals import refused
 
-from mpitrain.base.array import namespace
+from mpitrain.base.array import namespace, to_host
 from mpitrain.device import Device, find
 from mpitrain.errors import UsageError
 from mpitrain.ops import emulated
@@ -70,9 +70,9 @@ def test_there_and_back(name, xp):
     device, host = find(name), np.arange(6, dtype=np.float32)
     there = device.array(host)
     assert namespace(there) is xp and device.xp is xp and device.on_host == (xp is np)
-    np.testing.assert_array_equal(device.host(there), host)
+    np.testing.assert_array_equal(to_host(there), host)
     device.synchronize()
-    assert (device.host(there) is host) == device.on_host  # the CPU's is the array itself
+    assert (there is host) == device.on_host  # the CPU's is the array itself
     assert device.identity() == name
 
 

@@ -84,7 +84,8 @@ class Compared(Work):
     """
 
     def __init__(self, check: Check, called: Signature, plan: EnginePlan | None):
-        self._check, self._called, self._plan = check, called, plan
+        self._check = check
+        self._plan = plan
         self.progress = check.messenger.progress
         if plan is None:  # nobody will wait for it: the thread moves it on, if MPI allows one
             self.progress = Progress(self.progress.now, self.progress.works)

@@ -189,15 +189,6 @@ def bubble(found: Sequence[Timed]) -> float:
     return max(timed.ended for timed in found) - max(busy.values())
 
 
-def in_flight(entry: ScheduleEntry, stage: int, stages: int, microbatches: int) -> float:
-    """Microbatches whose activations a stage keeps at one time, at most."""
-    kept = most = 0
-    for action in entry.schedule(stage, stages, microbatches):
-        kept += isinstance(action, Forward) - isinstance(action, Backward | BackwardWeights)
-        most = max(most, kept)
-    return most / entry.parts
-
-
 def drawn(name: str, stages: int, microbatches: int) -> str:
     """A line for each stage, a column for each unit of time: forward, input and weights take one each."""
     entry = named(name)

@@ -10,8 +10,8 @@ from mpitrain.interconnect import Network
 from mpitrain.models import CLASSES
 from mpitrain.nn import Linear, Sequential
 from mpitrain.parallel.mesh import Mesh
-from mpitrain.parallel.pipeline_schedules import SCHEDULES, Backward, Forward, ScheduleEntry
-from mpitrain.parallel.pipeline_timeline import Costs, bubble, drawn, in_flight, timeline  # fmt: skip
+from mpitrain.parallel.pipeline_schedules import SCHEDULES, Backward, BackwardWeights, Forward, ScheduleEntry
+from mpitrain.parallel.pipeline_timeline import Costs, bubble, drawn, timeline
 from mpitrain.training.trainer import Trainer
 
 BUBBLES = {
@@ -36,6 +36,15 @@ def test_stages_wait_as_long_as_the_paper_says(name, costs):
         found = timeline(SCHEDULES[name], stages, microbatches, [costs] * stages)
         assert bubble(found) == pytest.approx(BUBBLES[name](stages, microbatches, *costs)), (stages, microbatches)
         assert len({(t.stage, type(t.action), t.action) for t in found}) == len(found)
+
+
+def in_flight(entry, stage, stages, microbatches):
+    """Return the most microbatches whose activations a stage keeps at one time."""
+    kept = most = 0
+    for action in entry.schedule(stage, stages, microbatches):
+        kept += isinstance(action, Forward) - isinstance(action, Backward | BackwardWeights)
+        most = max(most, kept)
+    return most / entry.parts
 
 
 @pytest.mark.parametrize("name", ["1f1b", "gpipe", "zero_bubble"])

@@ -402,10 +402,12 @@ def test_an_optimiser_of_a_program_is_refused_by_its_own_name():
 def test_the_docs_have_the_table_of_the_rules():
     page = (Path(__file__).parents[2] / "docs/reference/limits.md").read_text()
     found = re.search(r"^\| option \| does not work with \|\n(\|.*\n)+", page, re.MULTILINE)
-    assert found and found[0] == f"{rules.table()}\n", (
-        "replace the table in docs/reference/limits.md by the output of: "
-        "python -c 'from mpitrain.training.description.rules import table; print(table())'"
-    )
+    rows = {}
+    for rule in rules.RULES:
+        rows.setdefault(rule.head.label, []).append(rule.other.label + " (*)" * rule.harmless)
+    table = "| option | does not work with |\n| --- | --- |\n"
+    table += "".join(f"| {head} | {'; '.join(others)} |\n" for head, others in rows.items())
+    assert found and found[0] == table, f"replace the table in docs/reference/limits.md by this one:\n{table}"
 
 
 # The range of each option.

@@ -79,7 +79,7 @@ class Traffic:
     """The `messages` of a schedule, and each rank's `steps`. `ScheduleError` if a message has only one end."""
 
     def __init__(self, schedule: Schedule, network: Network):
-        self.schedule, self.network = schedule, network
+        self.schedule = schedule
         self.messages: list[RoutedMessage] = []
         self.steps: list[list[StepMessages]] = []
         size, sending = schedule.size, []

@@ -26,10 +26,14 @@ from mpitrain.world import World
 EXTREMES = (1000, 0, math.nan)
 """Factors for the seeded inputs, which reach the code for outliers and missing values."""
 
-FIRST_BATCHES, MOST_BATCHES = 4, 100
-"""The batches of the data with which a trial begins, and the most that scans may bring it to."""
+FIRST_BATCHES = 4
+"""The batches of the data with which a trial begins."""
 
-SHORTEST_SCAN, LONGEST_SCAN = 128, 512
+MOST_BATCHES = 100
+"""The most batches that scans may bring a trial to."""
+
+SHORTEST_SCAN = 128
+LONGEST_SCAN = 512
 """The batches of each replica in a scan. In between, and for large samples also below, the training so far decides."""
 
 FAILED = -1

@@ -119,11 +119,6 @@ def with_sides(label: str, *sides: str) -> Trait:
     return Trait(label, "mesh", lambda run: any(run.options.sides.get(side, 1) > 1 for side in sides))
 
 
-def _of_the_network(option: str, words: str) -> Words:
-    """Return how a message names what a network has: by the `option` if that has given it, else in `words`."""
-    return lambda run: run.given(option) if getattr(run.options, option) else words
-
-
 def _optimiser_with(need: str, label: str) -> Trait:
     """Return the trait that an optimiser has this one of its `Needs`."""
 
@@ -235,7 +230,7 @@ EXPERTS = Trait(
     "experts",
     "experts",
     lambda run: run.options.experts or any(learner.network.experts for learner in run.learners),
-    _of_the_network("experts", "the model's experts"),
+    lambda run: run.given("experts") if run.options.experts else "the model's experts",
 )
 SOME_EXPERTS_FROZEN = Trait(
     "only some experts of a layer frozen",
@@ -634,12 +629,3 @@ def check(run: Description) -> list[str]:
             raise conflict
         warnings.append(rule.message(run))
     return warnings
-
-
-def table() -> str:
-    """Return the rules as the table of docs/reference/limits.md, in Markdown."""
-    rows: dict[str, list[str]] = {}
-    for rule in RULES:
-        rows.setdefault(rule.head.label, []).append(rule.other.label + " (*)" * rule.harmless)
-    lines = [f"| {head} | {'; '.join(others)} |" for head, others in rows.items()]
-    return "\n".join(["| option | does not work with |", "| --- | --- |", *lines])

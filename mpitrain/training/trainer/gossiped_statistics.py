@@ -50,7 +50,6 @@ class GossipedStatistics:
     """
 
     def __init__(self, layers: Sequence[Any], strategy: Any, microbatches: int, buffers: Array):
-        self._layers = layers
         self._update = strategy.update
         self._places = dict[str, Places]()
         end = 0

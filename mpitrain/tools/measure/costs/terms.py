@@ -176,7 +176,7 @@ class Walk:
     """The terms of one schedule on data of one size, on one engine. `order` are all ranks' parts."""
 
     def __init__(self, engine: str, order: Sequence[Placed]):
-        self.engine, self._order = engine, order
+        self._order = order
         first, then = vectors(engine, order, 2)
         self._calls = [first, *[then] * (FIRST + TIMED - 1)]
         self._signal = place_of(engine, "signal")
