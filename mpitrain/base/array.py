@@ -80,6 +80,13 @@ def to_host(x: Any) -> np.ndarray:
     return np.asarray(x) if namespace(x) is np else x.get()
 
 
+def base_of(array: np.ndarray) -> np.ndarray:
+    """Return the array of which `array` is a view, or `array` itself."""
+    while isinstance(array.base, np.ndarray):
+        array = array.base
+    return array
+
+
 def assign(target: Array, source: Any) -> None:
     """Copy numbers into `target`. Each of the two may be on the host or on a device."""
     xp = namespace(target)

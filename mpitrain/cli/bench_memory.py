@@ -11,7 +11,7 @@ import numpy as np
 from cyclopts import Parameter
 from rich.table import Table
 
-from mpitrain.base.array import Array
+from mpitrain.base.array import Array, base_of
 from mpitrain.base.files import write_json
 from mpitrain.base.files.output_checks import check_outputs
 from mpitrain.base.memory import Loan, give_back, pool
@@ -103,8 +103,7 @@ def _windows(trainer: Trainer) -> Iterator[int]:
     """Arrays in memory that ranks share, which NumPy does not hear of."""
     strategy, found = trainer.strategy, dict[int, int]()
     for array in (strategy.masters, *_arrays(strategy.values), *_arrays(strategy.gradients)):
-        while isinstance(array.base, np.ndarray):
-            array = array.base
+        array = base_of(array)
         if isinstance(array.base, Loan):
             found[id(array)] = array.nbytes
     yield from found.values()

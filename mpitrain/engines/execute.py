@@ -87,10 +87,10 @@ class StagedPlan(ReplayedPlan):
 
     def replay(self) -> None:
         for before, messages, after in self.steps:
-            _do(before)
+            call_each(before)
             if messages is not None:
                 self.messenger.wait(messages.post())
-            _do(after)
+            call_each(after)
 
     def begin(self) -> "StagedWork":
         self.check_may_start()
@@ -109,7 +109,8 @@ class StagedPlan(ReplayedPlan):
         self.steps, self.ready, self.freed, self.result = [], False, True, None
 
 
-def _do(actions: Sequence[Action]) -> None:
+def call_each(actions: Sequence[Action]) -> None:
+    """Call the actions in their order."""
     for action in actions:
         action()
 
@@ -156,12 +157,12 @@ class StagedWork(EngineWork):
 
     def _advance(self) -> None:
         """Do what follows the messages that are done, up to the next stage that has messages, or to the end."""
-        _do(self._after)
+        call_each(self._after)
         for before, messages, after in self._steps:
-            _do(before)
+            call_each(before)
             if messages is not None:
                 self._after, self.requests = after, messages.post()
                 return
-            _do(after)
+            call_each(after)
         self.requests = []
         self.end()

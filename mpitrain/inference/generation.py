@@ -24,9 +24,9 @@ from mpitrain.inference.frozen_network import bytes_on, check_finite
 from mpitrain.inference.panel_weights import with_panels
 from mpitrain.inference.trained import SavedNetwork, saved_network
 from mpitrain.models import Pretrained
-from mpitrain.models.decoding import Sampler, has_only_built_in
+from mpitrain.models.decoding import Sampler
 from mpitrain.models.published.reference import is_reference
-from mpitrain.nn.container import Sequential, with_layers
+from mpitrain.nn.container import Sequential, has_custom_code, with_layers
 from mpitrain.nn.layer import Layer
 from mpitrain.ops.cast import is_half
 from mpitrain.parallel.frozen import CONSTANT_FROM
@@ -210,7 +210,7 @@ def _for_generation(saved: SavedNetwork, model: Sequential, device: Device) -> A
 
     The panels of a run that was trained in bf16 are of that type, as its matrices were in the training.
     """
-    if not (device.on_host and has_only_built_in(model)):
+    if not device.on_host or has_custom_code(model):
         return saved.bound(device)
 
     in_bfloat16 = saved.checkpoint.origin.description.get("options", {}).get("precision") == "bf16"

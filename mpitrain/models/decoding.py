@@ -22,13 +22,12 @@ from mpitrain.errors import UsageError
 from mpitrain.models.generation_settings import TokenChoice
 from mpitrain.models.published.model import Pretrained
 from mpitrain.models.published.reference import is_reference
-from mpitrain.nn.container import Sequential, descendants, leaves
+from mpitrain.nn.container import Sequential, has_custom_code, leaves
 from mpitrain.nn.key_value_cache import KeyValueCache
-from mpitrain.nn.layer import Call, Layer
+from mpitrain.nn.layer import Call
 from mpitrain.nn.layers.activation import SoftCap
 from mpitrain.nn.layers.attention import Attention
 from mpitrain.nn.layers.embedding import LearnedPositions
-from mpitrain.nn.notes import is_built_in
 from mpitrain.nn.positions import Heads, Positions, spans
 from mpitrain.nn.predict import some_parameter
 from mpitrain.ops.attention import Variant
@@ -101,7 +100,7 @@ class Sampler:
         self._choice = TokenChoice(settings, temperature, top, ends, top_p)
         self._stack = [layer for name, layer in model.layers.items() if not is_reference(name)]
         self._xp, self._seed = namespace(some_parameter(model)), seed
-        self._at_once = TEXTS_AT_ONCE if has_only_built_in(model) else 1  # a custom layer may read `Call.cache`
+        self._at_once = 1 if has_custom_code(model) else TEXTS_AT_ONCE  # a custom layer may read `Call.cache`
 
     def tokens(self, ids: Sequence[int]) -> Iterator[int]:
         """Yield the tokens that follow one prompt, without end."""
@@ -159,11 +158,6 @@ class Sampler:
             token = self._choice.next_token(logits, text.whole, len(text.whole) - text.prompt_length, text.generator)
             for tokens in (text.drawn, text.seen, text.whole):
                 tokens.append(token)
-
-
-def has_only_built_in(model: Layer) -> bool:
-    """Return whether all layers of a network are of mpitrain's own classes."""
-    return all(is_built_in(layer) for _, layer in descendants(model))
 
 
 @native_arguments

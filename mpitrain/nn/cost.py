@@ -11,8 +11,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.base.array import Array, namespace
+from mpitrain.base.array import Array, base_of, namespace
 from mpitrain.base.memory import Loan
+from mpitrain.base.process import set_to
 from mpitrain.nn.container import descendants, joined, leaves
 from mpitrain.nn.hooks import hooked
 from mpitrain.nn.layer import Call, Layer
@@ -53,11 +54,9 @@ def with_watched_code(model: Layer, saw: SawCode) -> Layer:
 
     def watch(path: str, tape: Any, code: Callable[[Any], Any], x: Any) -> Any:
         flops: list[float] = []
-        start, token = 0 if tape is None else len(tape.entries), LISTENER.set(flops.append)
-        try:
+        start = 0 if tape is None else len(tape.entries)
+        with set_to(LISTENER, flops.append):
             y = code(x)
-        finally:
-            LISTENER.reset(token)
         saw(paths[path], x, y, sum(flops), [] if tape is None else tape.entries[start:])
         return y
 
@@ -243,6 +242,5 @@ def _owner(array: Array) -> tuple[int, int]:
     if namespace(array) is not np:
         owner = array if array.base is None else array.base
         return owner.data.ptr, owner.nbytes
-    while isinstance(array.base, np.ndarray):
-        array = array.base
+    array = base_of(array)
     return id(array.base if isinstance(array.base, Loan) else array), array.nbytes

@@ -16,13 +16,13 @@ import numpy as np
 from mpitrain.base.messages.log import logger
 from mpitrain.base.process.global_generators import seeded
 from mpitrain.errors import UsageError
-from mpitrain.nn.container import descendants, joined, leaves
+from mpitrain.nn.container import has_custom_code, joined, leaves
 from mpitrain.nn.cost import InputMismatch, explicit_layers, try_forward
 from mpitrain.nn.declaration import declaration_of
 from mpitrain.nn.hooks import drop_own_forwards, hooked
 from mpitrain.nn.layer import INFERENCE, Call, Layer
 from mpitrain.nn.layers.shape import Windowed
-from mpitrain.nn.notes import is_built_in, notes_on
+from mpitrain.nn.notes import notes_on
 from mpitrain.nn.predict import checked_inputs, prepared_rows
 from mpitrain.nn.probe import probe_of
 from mpitrain.ops.tape.traced import flattened, mapped
@@ -44,7 +44,7 @@ def flatten_orders(model: Layer, channels: int, inputs: Any) -> Orders:
     if inputs is None and (shapes := notes_on(model).input_shapes):
         inputs = tuple(np.zeros(*one) for one in shapes) if len(shapes) > 1 else np.zeros(*shapes[0])
     roles = {declaration_of(layer).role for _, layer in leaves(model)}
-    has_code = not all(is_built_in(layer) for _, layer in descendants(model))
+    has_code = has_custom_code(model)
     if "flatten" not in roles and not (has_code and inputs is not None and roles >= {"convolution", "linear"}):
         return orders
     if inputs is None:

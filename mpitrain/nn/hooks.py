@@ -22,8 +22,10 @@ def replaced(owner: Any, name: str, value: Any) -> Iterator[None]:
     try:
         yield
     finally:
-        own.pop(name, None)
-        own.update(before)
+        if before:
+            own.update(before)
+        else:
+            own.pop(name, None)
 
 
 @contextmanager

@@ -22,6 +22,7 @@ from mpitrain.base.array import Array, namespace
 from mpitrain.base.memory import empty
 from mpitrain.nn.container import Wrapper, with_layers
 from mpitrain.nn.declaration import declaration_of
+from mpitrain.nn.hooks import replaced
 from mpitrain.nn.layer import Call, Finished, Later, Layer
 from mpitrain.nn.layers.activation import SoftCap
 from mpitrain.nn.layers.linear import Linear, VocabularyHead
@@ -281,7 +282,7 @@ class DeferredLogits:
             yield rows, *self._chunk(x[self._place(rows)], rows, counts, sums)
 
     def _chunk(self, x: Array, rows: slice, counts: tuple[int, ...], sums: list[Scored]) -> tuple[Any, Array]:
-        with _having(self._head.linear, "_aligns_rows", True):
+        with replaced(self._head.linear, "_aligns_rows", True):
             logits, context = self._head.layer.forward(x, self._call._replace(counts=counts))
         if (cap := self._head.cap) is None:
             scored = self._loss(logits, rows)
@@ -325,20 +326,6 @@ class DeferredLogits:
 
 
 @contextmanager
-def _having(layer: Layer, name: str, value: Any) -> Iterator[None]:
-    """Give a layer another value of an attribute, within the block."""
-    own, before = vars(layer), vars(layer).get(name)
-    own[name] = value
-    try:
-        yield
-    finally:
-        if before is None:
-            del own[name]
-        else:
-            own[name] = before
-
-
-@contextmanager
 def _summing_in_float32(layer: Layer, accumulate: bool) -> Iterator[None]:
     """Let a layer's backward add up its gradients in float32 within the block, and round them once at its end."""
     frozen = notes_on(layer).frozen
@@ -347,7 +334,7 @@ def _summing_in_float32(layer: Layer, accumulate: bool) -> Iterator[None]:
     for name, stored in learning.items():
         if layer.adds(name, accumulate):
             cast(stored, sums[name])
-    with _having(layer, "gradients", sums):
+    with replaced(layer, "gradients", sums):
         yield
     for name, stored in learning.items():
         cast(sums[name], stored)

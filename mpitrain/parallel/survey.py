@@ -14,11 +14,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpitrain.base.array import base_of
 from mpitrain.base.process.global_generators import put_back
 from mpitrain.engines.agreement import from_rank_0
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
-from mpitrain.nn.container import copied, descendants, leaves, mark_frozen
+from mpitrain.nn.container import copied, descendants, has_custom_code, leaves, mark_frozen
 from mpitrain.nn.cost import (
     InputMismatch,
     arrays_of,
@@ -34,7 +35,7 @@ from mpitrain.nn.layers.embedding import Embedding
 from mpitrain.nn.layout import Layout
 from mpitrain.nn.modules.layer_step import shapes_for_flops
 from mpitrain.nn.modules.outline import Inlined
-from mpitrain.nn.notes import is_built_in, rebind
+from mpitrain.nn.notes import rebind
 from mpitrain.ops.tape.tape import Step
 from mpitrain.ops.tape.traced import flattened, is_array, mapped, plain
 from mpitrain.parallel.space.slabs import Slabs
@@ -105,7 +106,7 @@ def survey(network: Layer, inputs: Any, itemsize: int, frozen: Collection[str] =
         for array in arrays_of(context):
             if not array.size and _owner(array) not in counted:
                 counted.add(_owner(array))
-                array = max(array, _memory_of(array), key=size)  # a view may be a part, or rows that lack an axis
+                array = max(array, base_of(array), key=size)  # a view may be a part, or rows that lack an axis
                 is_rows = array.ndim <= 2 and array.dtype != np.uint8  # dropout has a row of bits for each sample
                 kept += sizes.get(_owner(array)) or size(array, positions if is_rows else 1)
         fresh = all(_owner(array) != _owner(y) for array in arrays_of(x))
@@ -132,7 +133,7 @@ def stage_costs(network: Layer, sample: Any, stages: World) -> dict[str, float]:
     """
 
     def count() -> dict[str, float]:
-        if not _has_modules(network) and all(is_built_in(layer) for _, layer in descendants(network)):
+        if not _has_modules(network) and not has_custom_code(network):
             return top_flops(survey(network, sample, 4))
         own = copied(network)
         layout = Layout.of(own)
@@ -249,7 +250,7 @@ def _calls(network: Layer, x: Any, itemsize: int) -> dict[str, list[Surveyed]]:
 
     def note(path: str, x: Any, y: Any, context: Any, **fields: Any) -> None:
         xs, ys = ([plain(one) for one in flattened(tree)[0] if is_array(one)] for tree in (x, y))
-        owners = uncounted(map(_memory_of, arrays_of(context)))
+        owners = uncounted(map(base_of, arrays_of(context)))
         taken, given, kept = (sum(size(one.shape, one.dtype) for one in arrays) for arrays in (xs, ys, owners))
         fresh = not {*map(_owner, xs)} & {*map(_owner, ys)}
         found = Surveyed(path, None, ys[0].shape if ys else (), taken, given, fresh, kept)
@@ -293,12 +294,5 @@ def _shape(x: Any) -> Any:
     return tuple(map(_shape, x)) if isinstance(x, tuple) else (1, *x.shape[1:])
 
 
-def _memory_of(array: np.ndarray) -> np.ndarray:
-    """Return the array of which this one is a view, or itself."""
-    while isinstance(array.base, np.ndarray):
-        array = array.base
-    return array
-
-
 def _owner(array: np.ndarray) -> int:
-    return id(_memory_of(array))
+    return id(base_of(array))

@@ -21,6 +21,7 @@ from mpitrain.engines.communicator.memory import Region
 from mpitrain.engines.communicator.methods import without_hints
 from mpitrain.engines.communicator.operations import name_of
 from mpitrain.engines.communicator.requests import AnnouncedRequest, CollectiveRequest, Run
+from mpitrain.engines.execute import call_each
 from mpitrain.engines.executor.routines import Announcer, Collective, Routine, TableCheck
 from mpitrain.engines.formulas import NoFormula, least, most
 from mpitrain.engines.mpi.progress_thread import WORKS
@@ -202,7 +203,7 @@ class Dispatch(Calls):
         """Make a call whose data must be packed or fetched from a device. If all ranks' must, the library does it."""
         routine = self._variant(routine, name, description, (0, 0))
         arrays = bound.buffer, bound.buffer if bound.received is None else bound.received
-        prepare = partial(_do, bound.before)
+        prepare = partial(call_each, bound.before)
         if description.library and self._way(description).algorithm == AUTO and not description.overwritten:
             noted = self.notes[name].begin()
             try:
@@ -213,7 +214,7 @@ class Dispatch(Calls):
         else:
             prepare()
             routine.run(*arrays)
-        _do(bound.after)
+        call_each(bound.after)
         return routine.engine.linger()
 
     def _by_library(self, name: str, args: Arguments, named: Mapping[str, Any]) -> Any:
@@ -343,11 +344,6 @@ class _Meeting(Routine):
 
 def _are_equal(counts: list[int] | None) -> bool:
     return not counts or least(*counts) == most(*counts)
-
-
-def _do(actions: Any) -> None:
-    for action in actions:
-        action()
 
 
 def _key_tells_all(description: Description, arrays: list[np.ndarray], arguments: Arguments) -> bool:

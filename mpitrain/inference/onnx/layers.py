@@ -10,8 +10,10 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.base.process import set_to
 from mpitrain.inference.onnx.array import LISTED, RULES, NoOperator, Recorded, recorded_in, value_of
 from mpitrain.nn.declaration import Scope, declaration_of
+from mpitrain.nn.hooks import replaced
 from mpitrain.nn.layer import INFERENCE, RECORDING, Call, Layer, named
 from mpitrain.nn.layers.attention import attention_weights
 from mpitrain.nn.modules.outline import Conditions
@@ -27,8 +29,7 @@ def through(layer: Layer, x: Any) -> Any:
     """Return the result of any layer or module for recorded arrays."""
     recording = Recording(None, INFERENCE, Conditions(adapt=_ByRule), None)
     recording.like = np.empty(0, np.float32)
-    token = RECORDING.set(recording)
-    try:
+    with set_to(RECORDING, recording):
         is_wide = any(one.dtype == np.float64 for one in recorded_in(x))
         if hasattr(layer, "_apply"):  # a module's results have the type of its weights, or else of its input
             y = layer._apply(x)
@@ -36,8 +37,6 @@ def through(layer: Layer, x: Any) -> Any:
         if declaration_of(layer).joins == "chain" or (is_wide and _rule_of(layer) is None):
             return _ByRule(layer).forward(x, INFERENCE)[0]  # a call would cast to float32, as only a module does
         return Layer.__call__(layer, x)
-    finally:
-        RECORDING.reset(token)
 
 
 def _in_float32(x: Any) -> Any:
@@ -56,16 +55,12 @@ class _ByRule(Layer):
             return layer.forward(x, call)
         if call.mask is not None:
             raise NoOperator(named(layer), "gets a padding mask, expected none for ONNX; export for one length")
-        graph = recorded_in(x)[0].graph
-        promotes, graph.promotes = graph.promotes, rule is None
-        try:
+        with replaced(recorded_in(x)[0].graph, "promotes", rule is None):
             if rule is not None and (y := rule(x)) is not None:
                 return y, None
             with suppress(TypeError, AttributeError, ValueError):  # it does more than to call NumPy's functions
                 if rule is None and not is_built_in(layer):
                     return layer.forward(x, call)[0], None
-        finally:
-            graph.promotes = promotes
         raise NoOperator(named(layer), f"has no operator in ONNX, {LISTED}; or write it as an nn.Module")
 
 

@@ -14,7 +14,7 @@ from mpitrain.base.array import Array, namespace
 from mpitrain.base.memory import empty
 from mpitrain.nn.declaration import Declaration, Scope, TorchName
 from mpitrain.nn.initialise import he_normal, normal, zeros
-from mpitrain.nn.layer import Call, Parameter, take_row_sum
+from mpitrain.nn.layer import Call, Parameter
 from mpitrain.nn.layers.convolution_rules import convolve
 from mpitrain.nn.layers.shape import AsImage, AxisWindow, Triple, Windowed, triple
 from mpitrain.nn.layers.unpadded import is_padded, without_padding
@@ -25,6 +25,7 @@ from mpitrain.ops import volumes
 from mpitrain.ops.cast import widened
 from mpitrain.ops.convolution import Pair, Window, padding_modes, pair
 from mpitrain.ops.correlation import add_weight_gradient, correlate, input_gradient, swapped
+from mpitrain.ops.matmul import row_sum
 
 
 class Convolution(Windowed):
@@ -46,7 +47,7 @@ class Convolution(Windowed):
     def take_bias(self, dy: Array, accumulate: bool) -> None:
         """Overwrite its gradient, or add to it, if there is one."""
         if self.bias:
-            take_row_sum(self.gradients["bias"], dy.reshape(-1, self.outputs), self.adds("bias", accumulate))
+            row_sum(dy.reshape(-1, self.outputs), self.gradients["bias"], self.adds("bias", accumulate))
 
     def _declaration(self, definition: Callable[[Any, Scope], Any]) -> Declaration:
         """Return the declaration of a convolution that has this `definition`."""
@@ -283,7 +284,7 @@ class WeightNormConv1d(Marked):
 
     def backward_weights(self, context: Any, dy: Array, accumulate: bool = False) -> None:
         if "bias" not in notes_on(self).frozen:
-            take_row_sum(self.gradients["bias"], dy.reshape(-1, self.channels), self.adds("bias", accumulate))
+            row_sum(dy.reshape(-1, self.channels), self.gradients["bias"], self.adds("bias", accumulate))
         if {"gain", "direction"} <= notes_on(self).frozen:
             return
         direction = widened(self.values["direction"])

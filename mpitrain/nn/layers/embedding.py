@@ -7,7 +7,7 @@ from mpitrain.base.array import Array, namespace
 from mpitrain.base.memory import empty
 from mpitrain.nn.declaration import Declaration, Scope, TorchName
 from mpitrain.nn.initialise import normal
-from mpitrain.nn.layer import Call, Layer, Parameter, take_row_sum
+from mpitrain.nn.layer import Call, Layer, Parameter
 from mpitrain.nn.marks import Marked
 from mpitrain.nn.notes import as_stored, notes_on
 from mpitrain.nn.padding import checked_mask, has_holes, known_on_host
@@ -15,6 +15,7 @@ from mpitrain.nn.positions import spans
 from mpitrain.ops.bias_activation import bias_activation
 from mpitrain.ops.cast import converted
 from mpitrain.ops.embedding import gather, scatter_add
+from mpitrain.ops.matmul import row_sum
 from mpitrain.ops.tape.rules.indexing import getitem
 
 # Learned positions: each place of a sequence has a vector of its own, which is added to what stands there.
@@ -80,7 +81,7 @@ class LearnedPositions(Marked):
             return
         for piece, span in spans(context):
             rows = namespace(dy).ascontiguousarray(dy[:, span]).reshape(len(dy), len(piece) * self.width)
-            take_row_sum(gradient[piece.start : piece.stop].reshape(-1), rows, adds)
+            row_sum(rows, gradient[piece.start : piece.stop].reshape(-1), adds)
             if not adds and done < piece.start:
                 gradient[done : piece.start] = 0
             done = piece.stop

@@ -24,14 +24,14 @@ from mpitrain.base.array import Array, namespace, to_host
 from mpitrain.base.memory import empty
 from mpitrain.nn.declaration import Declaration, SampleBytes, Scope
 from mpitrain.nn.initialise import lecun_normal, zeros
-from mpitrain.nn.layer import Call, Layer, Parameter, Transfer, take_product, take_row_sum
+from mpitrain.nn.layer import Call, Layer, Parameter, Transfer
 from mpitrain.nn.layers.activation import ACTIVATIONS, gated
 from mpitrain.nn.notes import as_stored, notes_on
 from mpitrain.nn.padding import checked_mask
 from mpitrain.ops.bias_activation import activation_backward, check_activation, keeps_slope
 from mpitrain.ops.cast import wide_type
 from mpitrain.ops.embedding import gather, scatter_add
-from mpitrain.ops.matmul import as_rows, linear, matmul
+from mpitrain.ops.matmul import as_rows, linear, matmul, row_sum
 from mpitrain.ops.swiglu import check_gate, swiglu, swiglu_backward
 from mpitrain.ops.tape.functions import softmax
 
@@ -291,9 +291,9 @@ class MixtureOfExperts(Layer):
         """Store the gradients of one linear layer."""
         weight, bias = f"{layer}.weight", f"{layer}.bias"
         if weight not in notes_on(self).frozen:
-            take_product(self.gradients[weight], inputs.T, gradient, self.adds(weight, accumulate))
+            matmul(inputs.T, gradient, self.gradients[weight], self.adds(weight, accumulate))
         if self.bias and layer != "router" and bias not in notes_on(self).frozen:
-            take_row_sum(self.gradients[bias], gradient, self.adds(bias, accumulate))
+            row_sum(gradient, self.gradients[bias], self.adds(bias, accumulate))
 
     def _declare(self) -> Declaration:
         return Declaration(

@@ -11,12 +11,12 @@ from mpitrain.base.memory import empty
 from mpitrain.base.process.capturing import tracked
 from mpitrain.nn.declaration import Declaration, SampleBytes, Scope, TorchName
 from mpitrain.nn.initialise import he_normal, zeros
-from mpitrain.nn.layer import Call, Layer, Parameter, take_row_sum
+from mpitrain.nn.layer import Call, Layer, Parameter
 from mpitrain.nn.layers.activation import ACTIVATIONS
 from mpitrain.nn.layers.lora import A, Adapter, B
 from mpitrain.nn.notes import as_stored, kept_for_weight, notes_on
 from mpitrain.ops.bias_activation import activation_backward, bias_activation, check_activation, keeps_slope
-from mpitrain.ops.matmul import as_rows, empty_aligned, host_rows, linear, rows_product
+from mpitrain.ops.matmul import as_rows, empty_aligned, host_rows, linear, row_sum, rows_product
 from mpitrain.ops.tape.rules.products import affine
 from mpitrain.ops.tape.traced import Distributed
 
@@ -123,7 +123,7 @@ class Linear(Layer):
 
     def _store_bias_gradient(self, dz: Array, accumulate: bool) -> None:
         if self.bias and "bias" not in notes_on(self).frozen:
-            take_row_sum(tracked(self.gradients["bias"]), host_rows(dz), self.adds("bias", accumulate))
+            row_sum(host_rows(dz), tracked(self.gradients["bias"]), self.adds("bias", accumulate))
 
     def _product(self, x: Array, out: Array) -> Any:
         """Write x times the weight into `out`, with the adapter's share. Return what the backward needs."""

@@ -9,13 +9,13 @@ from typing import Any
 import numpy as np
 
 from mpitrain.base.array import Array
+from mpitrain.base.process import set_to
 from mpitrain.errors import UsageError
-from mpitrain.nn.container import descendants
+from mpitrain.nn.container import descendants, has_custom_code
 from mpitrain.nn.declaration import declaration_of
 from mpitrain.nn.layer import Call, Layer, named
 from mpitrain.nn.marks import BEHIND_CUSTOM_CODE, COUNTS_PADDING
 from mpitrain.nn.modules.outline import Inlined
-from mpitrain.nn.notes import is_built_in
 from mpitrain.nn.padding import (
     BEHIND,
     DEFINE_MASK_AFTER,
@@ -71,13 +71,8 @@ def forward_with_masks(module: Inlined, x: Any, call: Call, run: Callable[[Code,
         return bare(results)
 
     x = x if mask is None or is_gone else tamed(module, x, mask)
-    tokens = MASKS.set(masks), BEHIND.set((module, *behind)), POOLED.set(False)
-    try:
+    with set_to(MASKS, masks), set_to(BEHIND, (module, *behind)), set_to(POOLED, False):
         return run(code, x)
-    finally:
-        MASKS.reset(tokens[0])
-        BEHIND.reset(tokens[1])
-        POOLED.reset(tokens[2])
 
 
 def _note_inputs(masks: Masks, arguments: Any) -> None:
@@ -152,7 +147,7 @@ def _is_causal(layer: Any) -> bool:
 
 def _has_trained_reversed(layer: Layer, note: Note, masks: Masks) -> bool:
     """Return whether 0.7.0 has trained a layer that it would give the reversed mask for an input with this `note`."""
-    if note.direction != -1 or masks.mask is None or (layer.children() and not _is_all_built_in(layer)):
+    if note.direction != -1 or masks.mask is None or (layer.children() and has_custom_code(layer)):
         return False
     readers = _old_readers(layer)
     allowed = {COUNTS_PADDING, BEHIND_CUSTOM_CODE} if masks.is_stated else {COUNTS_PADDING}
@@ -165,10 +160,6 @@ def _old_readers(layer: Layer) -> list[Any]:
     return [one for one, own in declared if own.operator in ("LSTM", "GRU") or (own.reads_mask and not own.joins)]
 
 
-def _is_all_built_in(layer: Layer) -> bool:
-    return all(is_built_in(one) for _, one in descendants(layer))
-
-
 def note_result(layer: Layer, note: Note, x: Any, y: Any, mask: Array | None, masks: Masks) -> None:
     """Give a note to the result `y` of a layer that has run with a `mask` on `x`, which had this `note`."""
     if type(y) is not Traced or type(x) is not Traced or y.ndim < 3 or x.ndim < 2:
@@ -178,7 +169,7 @@ def note_result(layer: Layer, note: Note, x: Any, y: Any, mask: Array | None, ma
         if after is None or after.shape[:2] == y.shape[:2]:
             masks.noted(y, Note(after, note.keeps_end))
     elif y.shape[:2] == x.shape[:2]:
-        has_direction = note.direction and _is_all_built_in(layer) and y.ndim == 3
+        has_direction = note.direction and not has_custom_code(layer) and y.ndim == 3
         if has_direction and note.direction == -1 and mask is masks.mask:
             has_direction = not _old_readers(layer)
         masks.noted(y, note._replace(direction=note.direction if has_direction else 0))
@@ -196,11 +187,8 @@ def with_stated_mask(layer: Layer, code: Code, x: Any, mask: Array | None) -> An
             masks.noted(arguments, masks.note_on(arguments)._replace(direction=0))
         if any(one._runs_on_tape for _, one in descendants(layer)) and _is_mirrored(note.mask, mask):
             arguments = masks.noted(alias(arguments), Note(note.mask, keeps_end=False))
-    token = MASKS.set(masks)
-    try:
+    with set_to(MASKS, masks):
         y = code(arguments)
-    finally:
-        MASKS.reset(token)
     inner = masks.note_on(y)
     for one, was in before:
         one.note = was
@@ -231,11 +219,9 @@ def keeping_notes(call: Callable[[Code, Any], Any], code: Code, arguments: Any) 
     of_results = list[Note]()
 
     def block(given: Any) -> Any:
-        token = MASKS.set(own := at_start.branch())
-        try:
+        own = at_start.branch()
+        with set_to(MASKS, own):
             results = code(_with_notes(own, given, of_arguments))
-        finally:
-            MASKS.reset(token)
         of_results[:] = [own.note_on(y) for y in flattened(results)[0]]
         masks.lost |= own.lost
         masks.is_read |= own.is_read

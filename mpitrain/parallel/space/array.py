@@ -14,12 +14,12 @@ from mpitrain.base.array import Array
 from mpitrain.errors import UsageError
 from mpitrain.ops.tape.primitive import Function
 from mpitrain.ops.tape.refusals import users_line
-from mpitrain.ops.tape.rules.indexing import _getitem
+from mpitrain.ops.tape.rules.indexing import _getitem, along
 from mpitrain.ops.tape.rules.shapes import as_operand
 from mpitrain.ops.tape.tape import OPEN, Parts
 from mpitrain.ops.tape.traced import Distributed, any_traced
 from mpitrain.parallel.collectives import AgreedCall, _allgather, _allreduce, _alltoall
-from mpitrain.parallel.space.slabs import Segment, Slabs, along, with_length
+from mpitrain.parallel.space.slabs import Segment, Slabs, with_length
 
 RULES: dict[Any, Callable[..., Any]] = {}
 """For a function of NumPy or of the tape: what is called instead, with that function first. rules/ fills it."""

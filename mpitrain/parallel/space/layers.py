@@ -16,7 +16,7 @@ import numpy as np
 
 from mpitrain.base.array import Array, namespace
 from mpitrain.base.memory import empty
-from mpitrain.nn.container import Container, Wrapper, descendants, with_layers
+from mpitrain.nn.container import Container, Wrapper, has_custom_code, with_layers
 from mpitrain.nn.cost import pass_flops
 from mpitrain.nn.declaration import declaration_of, says_positionwise
 from mpitrain.nn.layer import Call, Layer, named
@@ -28,11 +28,12 @@ from mpitrain.nn.positions import Positions
 from mpitrain.ops.cast import widened
 from mpitrain.ops.tape.primitive import copied, zeros
 from mpitrain.ops.tape.refusals import refusal
+from mpitrain.ops.tape.rules.indexing import along
 from mpitrain.ops.tape.traced import flattened, is_array, local_part, mapped
 from mpitrain.parallel.space import rules as rules  # fills the table of split arrays
 from mpitrain.parallel.space.array import RULES, Split, SplitError, parts_of
 from mpitrain.parallel.space.edges import EdgeConvolution, has_thick_slabs
-from mpitrain.parallel.space.slabs import Route, Segment, Slabs, along, joined, with_length
+from mpitrain.parallel.space.slabs import Route, Segment, Slabs, joined, with_length
 from mpitrain.parallel.space.windows import SlidingWindow, geometry_of
 
 Backward = Callable[[Layer, Any, Array], Any]
@@ -128,7 +129,7 @@ class OnSlabs(Wrapper):
         return y, SlabContext(is_split, flops, context)
 
     def backward(self, context: Any, dy: Any, *how: Any, **options: Any) -> Any:
-        if not context.is_split and not all(is_built_in(one) for _, one in descendants(self.layer)):
+        if not context.is_split and has_custom_code(self.layer):
             parts = parts_of(self.slabs)  # a program's backward need not be linear, so one rank gets all of them
             dy = mapped(lambda one: one if one is None else parts.total(one) * parts.is_first, dy)
         return self._run_back(context, dy, lambda layer, own, dy: layer.backward(own, dy, *how, **options))

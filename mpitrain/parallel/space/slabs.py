@@ -23,6 +23,7 @@ from mpitrain.base.array import Array, namespace
 from mpitrain.base.memory import empty
 from mpitrain.data import share
 from mpitrain.ops.tape.primitive import primitive
+from mpitrain.ops.tape.rules.indexing import along
 from mpitrain.ops.tape.tape import Pull
 from mpitrain.ops.tape.traced import any_traced, constant, plain
 from mpitrain.world import Work, World
@@ -140,11 +141,6 @@ def _overlaps(starts: np.ndarray, stops: np.ndarray, start: int, stop: int) -> I
     starts, stops = np.maximum(starts, start), np.minimum(stops, stop)
     for rank in np.flatnonzero(starts < stops).tolist():
         yield rank, int(starts[rank]), int(stops[rank])
-
-
-def along(axis: int, place: slice) -> tuple[slice, ...]:
-    """Return the index of some rows along an axis."""
-    return *(slice(None),) * axis, place
 
 
 def with_length(shape: tuple[int, ...], axis: int, length: int) -> tuple[int, ...]:

@@ -15,10 +15,9 @@ from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import find
 from mpitrain.collectives.schedule import Schedule
 from mpitrain.engines.scheduled_world import fitted
-from mpitrain.errors import UsageError
 from mpitrain.interconnect import Network
 from mpitrain.tools.measure.alternating import QUANTILE, calls_in_a_row, take_turns, uncounted
-from mpitrain.tools.measure.contenders import BENCHED, Contender, Memory, our_contender, time_contenders
+from mpitrain.tools.measure.contenders import BENCHED, Memory, our_contenders, time_contenders
 from mpitrain.tools.measure.costs.file import Flat, alike
 from mpitrain.tools.measure.costs.model import Sample, nonnegative
 from mpitrain.world import World
@@ -102,27 +101,13 @@ def _turn(world: World, engines: Sequence[str], window: np.ndarray, nbytes: int,
     for collective, names in MEASURED.items():
         count = BENCHED[collective].elements(nbytes, window.dtype.itemsize, world.size)
         memory = Memory.of(world, collective, window, count)
-        ways = _ways(world, engines, collective, names, memory)
+        ways = our_contenders(world, collective, memory, [(name, engine) for engine in engines for name in names])
         calls = calls_in_a_row(nbytes)
         found = time_contenders(world, ways, rounds, calls, uncounted(calls))
         for way, quartile in zip(ways, np.quantile(found, QUANTILE, axis=0).tolist(), strict=True):
             seconds[way.engine, collective, way.algorithm] = quartile
             way.free()
     return Turn(nbytes, seconds, (before, barrier_seconds(world)))
-
-
-def _ways(
-    world: World, engines: Sequence[str], collective: str, names: Sequence[str], memory: Memory
-) -> list[Contender]:
-    """Return plans of the algorithms that work on this number of ranks."""
-    ways = []
-    for engine in engines:
-        for name in names:
-            try:
-                ways.append(our_contender(world, collective, memory, name, engine, adhoc=False))
-            except UsageError:
-                continue
-    return ways
 
 
 AXES = (Network.flat(1.0, 0.0, 0.0), Network.flat(0.0, 1.0, 0.0), Network.flat(0.0, 0.0, 1.0))

@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.base.array import base_of
 from mpitrain.errors import ScheduleError
 
 LAYER_SECONDS = 0.002
@@ -91,7 +92,7 @@ class CallWatch:
         """Count the arrays of the student's variables after each line, but no arguments, and no earlier globals."""
         names = getattr(function, "__globals__", {})
         given = _arrays_in([arguments, _globals(names)], names.get("__name__", ""))
-        self._given = {id(base): base for base in map(_base, given)}
+        self._given = {id(base): base for base in map(base_of, given)}
         yield
         self._given = None
 
@@ -105,7 +106,7 @@ class CallWatch:
         scopes = [(own, own.f_locals) for own in frames_in(self._path, frame)]
         for own, variables in [*scopes, (frame, _globals(frame.f_globals))]:
             for name, value in variables.items():
-                arrays = {id(one): one for one in _arrays_in(value, module) if id(_base(one)) not in self._given}
+                arrays = {id(one): one for one in _arrays_in(value, module) if id(base_of(one)) not in self._given}
                 held |= arrays
                 if arrays and name.isidentifier():
                     sizes[name] = max(sizes.get(name, 0), _bytes_kept(arrays.values()))
@@ -145,15 +146,9 @@ def _arrays_in(value: Any, module: str) -> list[np.ndarray]:
     return found
 
 
-def _base(array: np.ndarray) -> np.ndarray:
-    while isinstance(array.base, np.ndarray):
-        array = array.base
-    return array
-
-
 def _bytes_kept(arrays: Iterable[np.ndarray]) -> int:
     """Return the memory of some arrays. A view keeps all of its base."""
-    return sum({id(base): base.nbytes for base in map(_base, arrays)}.values())
+    return sum({id(base): base.nbytes for base in map(base_of, arrays)}.values())
 
 
 # How exercises call their functions.

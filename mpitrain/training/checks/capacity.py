@@ -24,9 +24,8 @@ from mpitrain.engines.agreement import first_rank, from_rank_0, gathered_values,
 from mpitrain.engines.shared import arena
 from mpitrain.errors import UsageError
 from mpitrain.launch.attempt import current_attempt
-from mpitrain.nn.container import descendants
+from mpitrain.nn.container import has_custom_code
 from mpitrain.nn.layer import Layer
-from mpitrain.nn.notes import is_built_in
 from mpitrain.ops.cublas import WORKSPACE
 from mpitrain.ops.tape.traced import flattened
 from mpitrain.optim import Optimiser
@@ -94,7 +93,7 @@ def activations_of(
     least = LARGE_FIELDS if device.on_host or mesh.world.engine != "virtual" else 0
     if not is_plain or found._replace(each=numbers).of_rank(1) < least:
         return found._replace(samples=0)
-    if not all(is_built_in(layer) for _, layer in descendants(network)):
+    if has_custom_code(network):
         return found._replace(samples=0)
     itemsize = np.dtype(PRECISIONS[options.precision].dtype).itemsize
     from mpitrain.parallel.survey import survey

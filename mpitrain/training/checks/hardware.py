@@ -38,6 +38,7 @@ from mpitrain.launch.lifeline import tell
 from mpitrain.launch.times import TIMES
 from mpitrain.nn.boxes import BLOCK
 from mpitrain.nn.container import Wrapper
+from mpitrain.nn.hooks import replaced
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.loss import Scored
 from mpitrain.nn.predict import rows_of
@@ -238,17 +239,15 @@ class Comparisons:
             place = end - 1 - place if back else place
             hashes[place] = hash_of(filter(is_array, flattened(result)[0]), hashes[place])
 
-        parts, buffers = stage.parts, replica.buffers.copy()
+        buffers = replica.buffers.copy()
         gradients = strategy.summed().copy() if self.keeps_gradients else None
         replica.resume()
         with nullcontext() if strategy.alike else strategy.consensus(), Products(learner.precision):
             learner.mesh["data"].bcast(replica.buffers)
-            stage.parts = [Hashing(part, partial(note, stage.place(number))) for number, part in enumerate(parts)]
+            parts = [Hashing(part, partial(note, stage.place(number))) for number, part in enumerate(stage.parts)]
             make = partial(self._microbatch, partial(note, stage.last + 1, False), partial(note, end, False))
-            try:  # an interleaved pipeline takes a microbatch for each stage
+            with replaced(stage, "parts", parts):  # an interleaved pipeline takes a microbatch for each stage
                 stage.run([make() for _ in range(stage.world.size if len(parts) > 1 else 1)], lambda loss, score: None)
-            finally:
-                stage.parts = parts
         stage.raise_fault(learner.world)
         replica.buffers[...] = buffers
         replica.terms.begin()

@@ -26,6 +26,7 @@ from mpitrain.models.task import Task
 from mpitrain.nn.container import Identity, Sequential, Wrapper, descendants, mark_frozen, with_layers
 from mpitrain.nn.cost import Cost, cost
 from mpitrain.nn.declaration import declaration_of
+from mpitrain.nn.hooks import replaced
 from mpitrain.nn.layer import Call, Guarded, Layer, all_layers
 from mpitrain.nn.layers.linear import Linear
 from mpitrain.nn.logits import DeferredHead, DeferredLogits, final_layers, has_large_head
@@ -600,11 +601,8 @@ class Replica:
     def computing_all(self) -> Iterator[None]:
         """Make this rank compute all logits and padded positions within the `with` block, as `predict` needs."""
         stage = self.partition.stage
-        parts, stage.parts = stage.parts, self._complete_parts or stage.parts
-        try:
+        with replaced(stage, "parts", self._complete_parts or stage.parts):
             yield
-        finally:
-            stage.parts = parts
 
     def supervise(self, **conditions: Any) -> None:
         """Set these fields in the `Conditions` of every module in this rank's stage."""

@@ -57,7 +57,7 @@ class Scattered(NamedTuple):
             one_call(Scattered.add_to, self, total, writes=[total])
             return
         xp, (ids, *others) = namespace(total), self.index or (None,)
-        takes_rows = _is_integers(ids) and all(other is Ellipsis or _is_whole(other) for other in others)
+        takes_rows = is_integers(ids) and all(other is Ellipsis or _is_whole(other) for other in others)
         if is_half(total.dtype) and _is_basic(self.index) and (part := total[self.index]).ndim:
             add_into(part, self.values, part)
             return
@@ -89,7 +89,8 @@ def _is_whole(part: Any) -> bool:
     return type(part) is slice and part == _WHOLE
 
 
-def _is_integers(part: Any) -> bool:
+def is_integers(part: Any) -> bool:
+    """Return whether a part of an index is an array of integers."""
     return is_array(part) and part.dtype.kind in "iu"
 
 
@@ -97,7 +98,7 @@ def _may_repeat(index: Index, shape: tuple[int, ...]) -> bool:
     """Return whether an index may take an element twice. Only a single array, on the host, is searched."""
     parts = [part for part in index if part is not None]
     arrays = [at for at, part in enumerate(parts) if is_array(part) or type(part) is bool]
-    if not any(_is_integers(parts[at]) for at in arrays):
+    if not any(is_integers(parts[at]) for at in arrays):
         return False
     at, ids = arrays[0], parts[arrays[0]]
     if len(arrays) > 1 or type(ids) is not np.ndarray or len(parts) > len(shape):
@@ -123,7 +124,7 @@ def _as_index(given: Any, x: Any) -> Index:
             part = plain(part) if xp is not np else one_call(np.asarray, plain(part))
         elif isinstance(part, list | tuple | range):
             part = np.array(part, None if len(part) else np.intp)
-        elif is_array(part) and (xp is np or not _is_integers(part)):
+        elif is_array(part) and (xp is np or not is_integers(part)):
             part = one_call(xp.array if isinstance(x, Operand) else xp.asarray, part)
         parts.append(part)
     return tuple(parts) if xp is np or not any(map(is_array, parts)) else _checked(parts, x.shape, xp)
@@ -139,7 +140,7 @@ def _checked(parts: list[Any], shape: tuple[int, ...], xp: Any) -> Index:
         if type(part) is int and not -shape[axis] <= part < shape[axis]:
             raise site.error(part, shape[axis])
         if is_array(part):
-            part = checked_indices(xp, part, shape[axis], site) if _is_integers(part) else xp.asarray(part)
+            part = checked_indices(xp, part, shape[axis], site) if is_integers(part) else xp.asarray(part)
         index.append(part)
         axis += spare if part is Ellipsis else count
     return tuple(index)
@@ -316,7 +317,7 @@ def _beside(a: Any, indices: Any) -> Any:
 def take_along_axis(arr: Any, indices: Any, axis: int | None = -1) -> Array:
     """Return for each position of `indices` the element with that number along the axis."""
     arr, axis = (np.ravel(arr), 0) if axis is None else (arr, normalize_axis_index(axis, arr.ndim))
-    if indices.ndim != arr.ndim or not _is_integers(indices):
+    if indices.ndim != arr.ndim or not is_integers(indices):
         found = f"{indices.dtype} of shape {indices.shape}"
         raise ValueError(f"np.take_along_axis: expected integers with {arr.ndim} axes as indices, found {found}")
     arr = _beside(arr, indices)

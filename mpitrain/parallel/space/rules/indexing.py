@@ -9,12 +9,12 @@ import numpy as np
 
 from mpitrain.base.array import Array
 from mpitrain.ops.tape.primitive import Function
-from mpitrain.ops.tape.rules.indexing import _axes_taken, allow_write_back
+from mpitrain.ops.tape.rules.indexing import _axes_taken, allow_write_back, along, is_integers
 from mpitrain.ops.tape.rules.shapes import as_operand
 from mpitrain.ops.tape.traced import Traced, as_view, constant, is_array, local_part, plain
 from mpitrain.parallel.space.array import Split, SplitError, rows_of
 from mpitrain.parallel.space.rules.matching import from_end, matched, split_like
-from mpitrain.parallel.space.slabs import Segment, Slabs, along
+from mpitrain.parallel.space.slabs import Segment, Slabs
 
 NO_ARRAYS = (
     "has a mask or an array of integers on the split axis, expected a slice or one integer there; for a mask use "
@@ -76,7 +76,7 @@ class Index:
             return kept
         joined = [at for at, part in enumerate(self.parts) if at in self.arrays or type(part) is int]
         before = sum(at < joined[0] for at in kept) if joined[-1] - joined[0] < len(joined) else 0
-        ndim = max(self.parts[at].ndim if _is_integers(self.parts[at]) else 1 for at in self.arrays)
+        ndim = max(self.parts[at].ndim if is_integers(self.parts[at]) else 1 for at in self.arrays)
         return [*kept[:before], *from_end(ndim), *kept[before:]]
 
     def having(self, parts: dict[int, Any]) -> tuple[Any, ...]:
@@ -91,11 +91,7 @@ class Index:
 def _as_part(part: Any) -> Any:
     if isinstance(part, list | tuple | range):
         return np.array(part, None if len(part) else np.intp)
-    return operator.index(part) if _is_integers(part) and not part.ndim else part
-
-
-def _is_integers(part: Any) -> bool:
-    return is_array(part) and part.dtype.kind in "iu"
+    return operator.index(part) if is_integers(part) and not part.ndim else part
 
 
 def _one_row(x: Split, row: int) -> slice:
@@ -127,7 +123,7 @@ def getitem(function: Function, x: Any, given: Any) -> Array:
 def _looked_up(function: Function, table: Array, index: Index) -> Array:
     """Return the elements of a whole `table` at integers that are split."""
     arrays = [index.parts[at] for at in index.arrays]
-    if not all(map(_is_integers, arrays)):
+    if not all(map(is_integers, arrays)):
         raise SplitError(NO_ARRAYS, "this index")
 
     def take(*own: Array) -> Array:
