@@ -159,3 +159,25 @@ def test_a_subclass_may_change_the_gradients_before_it_learns():
             return super().learn(lr)
 
     assert trained(2, strategy=Halving, clip=0.5) == trained(2, strategy=Halving, clip=0.5, graphs=False)
+
+
+class Changing(nn.Module):
+    static = True
+
+    def __init__(self):
+        self.first, self.second, self.is_deep = nn.Linear(6, 3), nn.Linear(3, 3), True
+
+    def __call__(self, x):
+        y = self.first(x)
+        self.add_loss("size", 0.1 * (y * y).sum(axis=1))
+        return self.second(y) if self.is_deep else y
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("options", [{"lr": 1.5, "strategy": "gossip(limit=0.5)"}, {"optimiser": "adamw"}])
+def test_a_module_may_add_a_term_and_leave_parameters_unused(graphed, options):
+    def shorten(trainer):
+        trainer.model.is_deep = trainer.done < 12
+
+    found, expected = (trained(2, Changing, between=shorten, graphs=graphs, **options) for graphs in (True, False))
+    assert found == expected and max(graphed) == 11

@@ -69,7 +69,7 @@ class CorrectedGossip(OwnModels):
     heard_sums: Array | None = None  # of batch norm; see training/trainer/gossiped_statistics.py
     sums_of_both: Any = None  # as `Mixing.running_sums`, of the messages that carry model and gradients
     _measured: Clipped | None = None  # this and the next are set within `measured`
-    _as_graph: Callable[[], AbstractContextManager[None]] = nullcontext
+    _as_graph: AbstractContextManager[None] = nullcontext()
 
     def __init__(
         self,
@@ -106,8 +106,8 @@ class CorrectedGossip(OwnModels):
         sends_model = not sends_gradients or self.longer_steps is not None
 
         clipped = self._corrected_norm()
-        smoothed = getattr(self.longer_steps, "smoothed", None)
-        with self._as_graph():
+        smoothed = None if self.longer_steps is None else self.longer_steps.smoothed
+        with self._as_graph:
             with OnePass(update.is_one_kernel, self.masters, self.gradients, smoothed):
                 self.drift.add_to(self.masters, lr)
                 moved = self._descend(lr, clipped)
@@ -138,15 +138,11 @@ class CorrectedGossip(OwnModels):
         if self.update.is_taken:
             return None
         self._scale = self.update.scale  # to measure may change it
-        if self._measured is None:
-            self._add_offset()
+        if self.offset is not None and self._measured is None:
+            self.offset.add_to(self.gradients, self._scale)
         clipped = self.update.measure(self.gradients, self._measured)
         self._norm = (self.update.norm or 0.0) * self._scale
         return clipped
-
-    def _add_offset(self) -> None:
-        if self.offset is not None:
-            self.offset.add_to(self.gradients, self.update.scale)
 
     def _descend(self, lr: float, clipped: Clipped | None) -> bool:
         """Let the optimiser take its limited or longer step. Return False if the gradients are not finite."""
@@ -180,8 +176,9 @@ class CorrectedGossip(OwnModels):
                 self.update.move(self.gradients, longer.rate(lr), scale)
             return
         scale = scale if type(scale) is float else float(np.ravel(to_host(scale))[0])
-        add_scaled(longer.smoothed, longer.newest_share * scale, self.gradients, 1 - longer.newest_share)
-        for span, _, adam in cast(list[tuple[slice, float, Adam]], self.update.segments):
+        share = longer.newest_share
+        add_scaled(longer.smoothed, share * scale, self.gradients, 1 - share)
+        for span, _, adam in cast("list[tuple[slice, float, Adam]]", self.update.segments):
             add_scaled(adam.mean, longer.missed(adam.betas[0]) * scale, self.gradients[span])
             add_scaled(adam.mean, -longer.missed(adam.betas[0]), longer.smoothed[span])
         self.update.move(longer.smoothed, lr, 1.0)
@@ -206,14 +203,13 @@ class CorrectedGossip(OwnModels):
 
     def measure(self) -> list[Array]:
         """Add the offset. Return the gradients' norm and factor, and what longer steps have left unread."""
-        self._add_offset()
+        if self.offset is not None:
+            self.offset.add_to(self.gradients, self.update.scale)
         unread = [] if self.longer_steps is None else [self.longer_steps.squares]
         return [*self.update.clipped(self.gradients), *unread]
 
     @contextmanager
-    def measured(
-        self, numbers: Sequence[float], as_graph: Callable[[], AbstractContextManager[None]]
-    ) -> Iterator[None]:
+    def measured(self, numbers: Sequence[float], as_graph: AbstractContextManager[None]) -> Iterator[None]:
         """Let the step in a `with` block go on from the `numbers` of `measure`, and update within `as_graph`."""
         if self.longer_steps is not None:
             self.longer_steps.take_squares(numbers[2])

@@ -99,9 +99,9 @@ class Measurable(Protocol):
         """
 
     def measured(
-        self, numbers: Sequence[float], as_graph: Callable[[], AbstractContextManager[None]]
+        self, numbers: Sequence[float], as_graph: AbstractContextManager[None]
     ) -> AbstractContextManager[None]:
-        """Let the `step` in a `with` block go on from these `numbers`. `as_graph` makes a graph of a `Postponed`."""
+        """Let the `step` in a `with` block go on from these `numbers`. It updates within `as_graph`, a `Postponed`."""
 
 
 class Strategy(NativeArguments):

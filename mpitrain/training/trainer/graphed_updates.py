@@ -67,7 +67,7 @@ class GraphedUpdates(Executor):
             wait_for_passes(passes.world)  # it raises for a bad index
         passes.own_sums = loss_sum, score_sum
         self.strategy.scored(loss_sum, score_sum)
-        with self._measurable.measured(measures, self._as_graph):
+        with self._measurable.measured(measures, self._as_graph()):
             return super().update(step)
 
     def _measure(self, _: object) -> None:
