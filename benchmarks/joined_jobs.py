@@ -37,10 +37,10 @@ def member(folder: Path, seed: int, step_seconds: float, epochs: int) -> None:
     ] = []  # the bytes so far at each change, and whether it has closed the last round
     give, close, closed = Rounds.give, Rounds.close_round, list[int]()
 
-    def noting_give(self: Rounds, number: int, *arguments: Any) -> None:
+    def noting_give(self: Rounds, number: int, *arguments: Any) -> Any:
         counts = dict(line.split(": ") for line in Path("/proc/self/io").read_text().splitlines())
         rounds.append((int(counts["rchar"]), int(counts["wchar"]), closed[-1:] == [number - 1]))
-        give(self, number, *arguments)
+        return give(self, number, *arguments)
 
     def noting_close(self: Rounds, base: Any, *arguments: Any) -> None:
         closed.append(base.number)

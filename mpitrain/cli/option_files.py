@@ -1,6 +1,7 @@
-"""Options from files: `--config run.toml`, and the configuration of a run that is continued or used."""
+"""Options from files: `--config run.toml`, and the configuration of a run that is continued, joined or used."""
 
 import os
+import stat
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -8,14 +9,15 @@ from pathlib import Path
 from cyclopts import App, Argument, ArgumentCollection, Token
 from cyclopts.config import Dict
 
+from mpitrain.base.files.access import NO_GROUP, barriers_before, group_for
 from mpitrain.base.messages.spelling import as_flag, as_flags, flag
 from mpitrain.data import NAMES
 from mpitrain.errors import UsageError
-from mpitrain.training.command.config_file import check_format, options_of, read_options
-from mpitrain.training.description.fields import OnResume
+from mpitrain.training.command.config_file import OF_A_FILE, check_format, options_of, read_options
+from mpitrain.training.description.fields import OnResume, declarations
 from mpitrain.training.description.misplaced import EXCHANGING, VALUES, put_in_place
-from mpitrain.training.description.options import AUTO, OPTIONS
-from mpitrain.training.store.rounds import refuse_joined
+from mpitrain.training.description.options import AUTO, NETWORK, OPTIMISATION, OPTIONS, DataOptions
+from mpitrain.training.store.rounds import is_joined, refuse_joined
 from mpitrain.training.store.run_folder import RunFolder
 
 ASKED_ANEW = tuple(flag(name)[2:] for name, one in OPTIONS.items() if one.resume is OnResume.ASKED_ANEW)
@@ -26,10 +28,22 @@ NOT_WITH_RESUME = {"--config", "--run-dir", "--name"} | {
 }
 """The flags that would make it another run, or put it into another folder."""
 
+OF_THE_DATA = ("data", "data_dir", *declarations(DataOptions))
+
+OF_THE_MODEL = {"model", "tokenizer", "sequence", "image_size"} | {
+    name for name, one in OPTIONS.items() if one.heading == NETWORK and name not in ("init_weights", "reinitialise")
+}
+"""What a training without --model takes from the run that gives its first weights."""
+
+OF_A_MEMBER = {*OF_THE_MODEL, *OF_THE_DATA, "strategy", "global_batch", "seed", "augment", "replica_weights"} | {
+    name for name, one in OPTIONS.items() if one.heading == OPTIMISATION or name in ("precision", "keep")
+}
+"""What a member takes from the run that it joins. Where and how it computes is its own matter."""
+
 
 def from_toml(app: App, commands: tuple[str, ...], arguments: ArgumentCollection) -> None:
     """Give options that the command line leaves open the values of a file, as if they had been typed: of the one that
-    `--config` names, and of the run that is continued."""
+    `--config` names, of the run that is continued or joined, and of the run that gives the first weights."""
     config, resume, folder = (_given(arguments, name) for name in ("--config", "--resume", "--folder"))
     if resume is not None:
         for argument in arguments:
@@ -47,6 +61,35 @@ def from_toml(app: App, commands: tuple[str, ...], arguments: ArgumentCollection
     if begun is not None and ((path := RunFolder(begun).config).exists() or resume is not None):
         asked = "--folder" if resume is None else "--resume"
         _give(app, arguments, path, f"{asked} {begun}: expected the folder of a run", ASKED_ANEW)
+    has_data = any(_given(arguments, name) is not None for name in ("--data", "--data-dir"))
+    if (join := _given(arguments, "--join")) is not None and is_joined(run := RunFolder(Path(join))):
+        _give_of_run(app, arguments, run, OF_A_MEMBER - {"data", "data_dir", *OF_A_FILE} if has_data else OF_A_MEMBER)
+    elif (start := _given(arguments, "--init-weights")) is not None and _given(arguments, "--model") is None:
+        run = RunFolder(Path(start) if os.path.isdir(start) else Path(start).parent)
+        if run.config.exists() and run.saved_steps:
+            _give_of_run(app, arguments, run, {*OF_THE_MODEL, *(() if has_data else OF_THE_DATA)} - {"from_scratch"})
+
+
+def _give_of_run(app: App, arguments: ArgumentCollection, run: RunFolder, names: set[str]) -> None:
+    """Give the options with these `names` the values of a run, if it has a configuration.
+
+    Other users may have written that. So it names no code, and no data that are closed to them.
+    """
+    if not run.config.exists():
+        return
+    options = options_of(run.path)
+    taken = {flag(name)[2:] for name in names} - {*ASKED_ANEW}
+    if ".py" in options.get("strategy", ""):
+        taken.discard("strategy")
+    typed = {one.name[2:] for one in arguments if one.tokens}
+    for key in (taken - typed) & {"data", "data-dir", "tokenizer"} & options.keys():
+        is_shared = run.path.stat().st_mode & (stat.S_IWGRP | stat.S_IWOTH)
+        if is_shared and group_for(run.config, barriers_before([options[key]])) == NO_GROUP:
+            raise UsageError(
+                f"{run.config} names {options[key]}, which is closed to the others who may write there; if you "
+                f"want to train on it, give it as --{key}"
+            )
+    _give(app, arguments, run.config, str(run.path), [key for key in options if key not in taken])
 
 
 def move_misplaced(arguments: ArgumentCollection) -> list[str]:

@@ -65,7 +65,7 @@ def train(
         Folder of this run, instead of a new one in --run-dir. The run starts there, or continues if it has begun.
     join
         Folder of a run that several jobs train together, with --strategy diloco or local. The first job begins it;
-        others come and go, and may have their own --data.
+        others come and go, and need no other option. They may have their own --data, batch and device.
     preflight
         First check that all ranks run the same software, and that messages pass between the nodes.
     """

@@ -2,15 +2,17 @@
 
 Each member is a greenlet that runs the real protocol on real files. Its model has one number for each step that any
 member takes, and a step adds 1 to its own number. So the results show which steps have counted, and how often.
+A second greenlet writes its signs of life, unless it is killed or frozen.
 """
 
 import errno
 import heapq
 import io
 import itertools
+import json
 import os
 import random
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -24,6 +26,7 @@ from mpitrain.errors import UsageError
 from mpitrain.training.loop.joined import member
 from mpitrain.training.loop.joined.ledger import Ledger, Report, Rules
 from mpitrain.training.store import rounds as files
+from mpitrain.training.store import signs
 from mpitrain.training.store.checkpoint import Origin
 from mpitrain.training.store.rounds import JOINED, Result, Rounds
 
@@ -41,6 +44,7 @@ class Job(greenlet):
         self.listings, self.is_killed, self.error, self.has_ended = {}, False, None, False
         self.data = data
         self.steps, self.calls, self.read = [], 0, []
+        self.thaws_at = 0.0
 
     def run(self):
         history, rounds = self.history, Rounds(self.history.path)
@@ -52,29 +56,60 @@ class Job(greenlet):
                 rounds.create(Result(0, origin, b"", {"values/x": np.zeros(NUMBERS)}, ledger), {}, lambda run: None)
             base = rounds.newest_result(has_begun=True)
             about = Report(self.data, history.ledger.sizes[self.data], 1, held_out=1)
-            self.has_ended = member.Member(SoloWorld(), rounds, self.name, about, self, base).take_part()
+            self.member = own = member.Member(SoloWorld(), rounds, self.name, about, self, base, history.eval_every)
+            own.signs.shown = self.signs_shown
+            turns, done = own.turns(), None
+            with suppress(StopIteration):
+                own.load(with_carried=False)
+                while True:
+                    tickets = turns.send(done).tickets
+                    done = self.take_step(tickets) if tickets else (0, {"loss": self.score()})
+            self.has_ended = own.ledger.has_ended
         except UsageError as error:
             self.error = error
 
-    @property
-    def wants_to_leave(self):
-        return len(self.steps) >= self.last
+    @contextmanager
+    def signs_shown(self):
+        history, own, has_ended = self.history, self.member.signs, []
 
-    def take_step(self, ledger, samples, tickets):
-        self.history.sleep(self.seconds)
+        def repeat():
+            while not (has_ended or self.is_killed):
+                if history.now >= self.thaws_at:
+                    own.write()
+                history.sleep(own.pause)
+
+        own.write()
+        heapq.heappush(history.queue, (history.now, next(history.order), greenlet(repeat, history.main)))
+        try:
+            yield
+        finally:
+            has_ended.append(True)
+            own.remove(self.name)
+
+    @property
+    def wish(self):
+        return self.leaves_by if len(self.steps) >= self.last else member.Wish.STAY
+
+    leaves_by = member.Wish.LEAVE
+
+    def score(self):
+        return abs(float(self.x.sum()) - 20)
+
+    def take_step(self, tickets):
+        self.history.sleep(self.seconds(len(self.steps)) if callable(self.seconds) else self.seconds)
         self.steps.append(len(self.history.tickets))
         self.history.tickets.append(tickets[0])
         self.x[self.steps[-1]] += 1
         return 1, {"loss": 1.0}
+
+    def write_best(self, result, path, about):
+        path.write_text(json.dumps(about))
 
     def arrays(self):
         return {"values/x": self.x.copy()}
 
     def load(self, arrays, exactly):
         self.x = arrays["values/x"].copy()
-
-    def evaluate(self, ledger):
-        return {"loss": 1.0}
 
 
 class History:
@@ -86,6 +121,7 @@ class History:
     def __init__(self, path, samples, every=4, fault=lambda job, call: None):
         self.path, self.fault, self.main = path, fault, getcurrent()
         self.ledger = Ledger("", Rules(every, 1.0, 0.0, 1, 0, 1), {"data": samples})
+        self.eval_every = None
         self.now, self.queue, self.order = 0.0, [], itertools.count()
         self.jobs, self.results, self.tickets = [], [], []
 
@@ -97,6 +133,11 @@ class History:
     def sleep(self, seconds):
         heapq.heappush(self.queue, (self.now + seconds, next(self.order), getcurrent()))
         self.main.switch()
+
+    def freeze(self, seconds):
+        """Stop the job that runs now for some time, with its signs of life."""
+        getcurrent().thaws_at = self.now + seconds
+        self.sleep(seconds)
 
     def kill(self):
         """End the job that runs now. Nothing that it does on its way out reaches a file."""
@@ -130,14 +171,14 @@ class History:
         """Let all jobs run until they end. Fail if one never does."""
         self.named, clock = [], SimpleNamespace(monotonic=lambda: self.now, sleep=self.sleep)
         with ExitStack() as patches:
-            for module in (member, files):
+            for module in (member, files, signs):
                 patches.enter_context(mock.patch.object(module, "time", clock))
             patches.enter_context(mock.patch.object(io, "open", self._watched("read", io.open)))
             for name in CALLS:
                 patches.enter_context(mock.patch.object(os, name, self._watched(name, getattr(os, name))))
             while self.queue:
                 self.now, _, job = heapq.heappop(self.queue)
-                assert self.now < PATIENCE, f"{job.name} hangs"
+                assert self.now < PATIENCE, "a job hangs"
                 job.switch()
                 while self.named:
                     result = Rounds(self.path).result(self.named.pop())
@@ -155,13 +196,14 @@ def drawn_history(path, seed):
             return
         kind = draw.choice(["kill", "full", "freeze", "freeze", "freeze", "freeze"])
         if kind == "freeze":
-            history.sleep(draw.choice([0.5, 3, 10, 100]))
+            history.freeze(draw.choice([0.5, 3, 10, 100]))
         elif kind == "kill":
             history.kill()
         elif call in WRITES:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     history = History(path, 60, draw.choice([1, 4, 8]), fault)
+    history.eval_every = 8
     for _ in range(draw.choice([2, 3, 5, 8])):
         at, late = draw.choice([0, 0, draw.uniform(0, 20)]), draw.choice([0, 0, 0.5, 5, 60])
         history.start(at, draw.choice([0.2, 0.3, 2]), late, last=draw.choice([NUMBERS, NUMBERS, 7]))

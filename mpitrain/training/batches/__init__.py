@@ -402,9 +402,10 @@ class Batches:
         self._trains_as = place, range(place, place + 1)
         self._ahead = None
 
-    def end_at(self, last: int) -> None:
-        """Let the run stop after `last` steps, also beyond its epochs. Prefetched samples are read again."""
-        self.close()
+    def end_at(self, last: int, steps: int) -> None:
+        """Let the run stop after `last` steps, also beyond its epochs, and its schedule have so many `steps`."""
+        self.close()  # prefetched samples are read again
+        self.steps = steps
         self.last = last
         if self._ahead is not None:
             self._ahead.end = last * self.microbatches

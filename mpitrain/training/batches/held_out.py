@@ -33,8 +33,8 @@ MARKS = 256
 GROUPS, GROUPED = 4, 32
 """A table's first `GROUPED` numeric columns also get checksums, in `GROUPS` groups: columns may be added or removed."""
 
-EARLIER = 8
-"""The most earlier runs whose splits a run stores."""
+EARLIER = 256
+"""The most splits of earlier runs, and of the sites of a joined one, that a run stores."""
 
 SEARCHED = 4096
 """The most samples of arrays whose checksums are made at once."""
@@ -239,16 +239,21 @@ def _has_marks(world: World, samples: Any, split: Mapping[str, Any], columns: An
     return bool(hits >= max(min(3, count, len(marks)), if_all_were_trained / 4, by_chance))
 
 
+def holds_out_trained(world: World, samples: Any, splits: Sequence[Mapping[str, Any]]) -> bool:
+    """Return whether mpitrain holds out many `samples` that were trained on under any of some `splits`. Collective."""
+
+    def is_seen(one: Mapping[str, Any]) -> bool:
+        return from_rank_0(world, lambda: holds_out_others(samples, one, True)) and has_trained_on(world, samples, one)
+
+    return _is_split_by_us(samples) and any(is_seen(one) for one in splits if one.get("marks"))
+
+
 def refuse_trained_on(world: World, samples: Any, split: Mapping[str, Any]) -> None:
     """Raise `UsageError` if mpitrain holds out many samples that the initial weights were trained on. Collective.
 
     `split` is the stored split of the run that gave these weights.
     """
-
-    def is_seen(one: Mapping[str, Any]) -> bool:
-        return from_rank_0(world, lambda: holds_out_others(samples, one, True)) and has_trained_on(world, samples, one)
-
-    if _is_split_by_us(samples) and any(is_seen(one) for one in with_earlier(split) if one.get("marks")):
+    if holds_out_trained(world, samples, with_earlier(split)):
         raise UsageError(
             f"{name_of(samples)}: the run that gives the first weights has trained on many samples that are now held "
             f"out, expected none; keep its data in their old order, with new samples at the end; to accept "

@@ -13,7 +13,7 @@ from mpitrain.base.graph import Graph, arrays_of, as_graph
 from mpitrain.base.messages.rank_names import numbered
 from mpitrain.base.process.global_generators import seeded
 from mpitrain.data import Stream
-from mpitrain.data.samples.batch import NO_TARGETS, SAME_TEXT, as_batch, packed_targets, unpacked_targets
+from mpitrain.data.samples.batch import NO_TARGETS, SAME_TEXT, Batch, as_batch, packed_targets, unpacked_targets
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.engines.agreement import TREE, first_rank, rows
 from mpitrain.engines.solo import SoloWorld
@@ -164,6 +164,13 @@ def site_of(samples: Any, options: Options) -> str:
     sums = read()
     is_steady = isinstance(samples, Labelled) or np.array_equal(sums, read(), equal_nan=True)
     return fingerprint(samples, (*known_by(SoloWorld(), samples, None, options), *(sums if is_steady else ())), options)
+
+
+def read_spread(samples: Any, options: Options, count: int) -> Batch:
+    """Read so many evenly spaced training samples; of large fields only the middle row. No generator moves."""
+    spread = np.unique(np.linspace(0, samples.count - 1, count, dtype=int))
+    with _seeded(options, _generators_of(samples)):
+        return as_batch(with_middle_rows(samples).batch(spread), name_of(samples))
 
 
 def data_differ(world: World, samples: Any, shown: tuple[float, ...], checksum: str, options: Options) -> bool:

@@ -196,7 +196,7 @@ class Trial:
         """Return the reading of the model's outputs for the first held-out samples, if the model has custom code."""
         if not (self._learner.samples.test_count and has_custom_code(self._model)):
             return None
-        batch = self._first_held_out
+        batch = self.first_held_out
         compute = partial(self._outputs, training=False, sample=batch)
         return self._read("held out", [self._model], compute, _checksum_of(batch.inputs))
 
@@ -300,7 +300,7 @@ class Trial:
             weights = learner.task.objective.class_weights
             return Reading.of((weights, np.array([zlib.crc32(loss.name.encode()) % 97])), None, "fp32", "built-in")
         roots = code_of(loss)
-        batch = self._first_held_out if targets is None else self._seeded_batch(targets)
+        batch = self.first_held_out if targets is None else self._seeded_batch(targets)
         conditions = f"{self._cut} {zlib.crc32(batch.targets.tobytes())}"
         if any(isinstance(one, Layer) for one in reachable(*roots)):  # so it may read the weights
             conditions += f" {learner.squares_at_start:.3g}"
@@ -309,7 +309,8 @@ class Trial:
         return reading and reading._replace(rounding=min(reading.rounding, HALF_ROUNDING))  # it computes in float32
 
     @cached_property
-    def _first_held_out(self) -> Batch:
+    def first_held_out(self) -> Batch:
+        """The first held-out samples."""
         with apart_from_programs(self._world):
             return self._read_held_out(0)
 
@@ -365,9 +366,13 @@ class Trial:
         generators.put_back()
         return Reading([], str(zlib.crc32(targets.tobytes())), 0, 0)
 
-    def rates(self) -> Reading | None:
-        """Return the reading of a function given as `lr`, unless its state cannot be restored, as of an iterator."""
-        schedule, steps = self._learner.rate, self._learner.batches.steps
+    def rates(self, length: int = 0) -> Reading | None:
+        """Return the reading of a function given as `lr`, for a run of this `length` in steps or of the learner's.
+
+        Return None if its state cannot be restored, as of an iterator.
+        """
+        schedule = self._learner.rate
+        steps = length or self._learner.batches.steps
         can_try = callable(schedule) and is_restorable(reachable(schedule))
         if first_rank(self._world, not can_try) is not None or not callable(schedule):
             return None

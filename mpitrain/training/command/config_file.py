@@ -20,6 +20,9 @@ from mpitrain.training.store.torch_state import refuse_torch
 CODE = ("strategy", "algorithm", "topology", "compress")
 """The options that may name a file of Python, and those that depend on them."""
 
+OF_A_FILE = ("separator", "decimal", "encoding", "token_bits", "header", "dates", "sheet", "keep_rows", "missing")
+"""The options for data in which joined jobs may differ. Of the others, they give the run's value or none."""
+
 
 def _content(path: Path, what: str) -> dict[str, Any]:
     """Return the table in a file. A job gets that of its record, whatever has become of the file."""

@@ -13,26 +13,25 @@ from mpitrain.device import Device
 from mpitrain.engines.agreement import agreed, from_rank_0
 from mpitrain.training.command.build import build, is_fetched
 from mpitrain.training.command.config import Config
-from mpitrain.training.command.config_file import options_of
+from mpitrain.training.command.config_file import OF_A_FILE, options_of
 from mpitrain.training.command.reading import samples_for
 from mpitrain.training.command.train import sized_for
-from mpitrain.training.description.changes import Change
+from mpitrain.training.description.changes import Change, stored
 from mpitrain.training.description.fields import declarations
 from mpitrain.training.description.options import DataOptions
 from mpitrain.training.loop.float_errors import users_errors_only
 from mpitrain.training.loop.joined import Joining, Known, with_tuples
-from mpitrain.training.loop.joined.admission import another_run, rule_of
+from mpitrain.training.loop.joined.admission import another_run, refuse_differences, rule_of
 from mpitrain.training.loop.signals import Signals
+from mpitrain.training.store.checkpoint import Weights, newest_in
 from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.training.trainer import Trainer
 from mpitrain.training.trainer.devices import on_device
 from mpitrain.world import World
 
 FROM_THE_RUN = ("epochs", "sequence", "image_size", "tokenizer")
-"""The options that follow from a job's own data if they are omitted. A member takes those of the run instead."""
-
-OF_A_FILE = ("separator", "decimal", "encoding", "token_bits", "header", "dates", "sheet", "keep_rows", "missing")
-"""The options for data in which members may differ. Of the others, a member gives the run's value or none."""
+"""The options that follow from a job's own data if they are omitted. A member takes those of the run instead,
+also if that has begun after cli/option_files.py has looked for it."""
 
 
 @as_flags()
@@ -62,7 +61,7 @@ def join_training(world: World, config: Config, path: Path, signals: Signals, gi
             log_account(trainer.samples)
         with trainer.driven_by_fit():
             joining.admit(trainer, found)
-            summary = joining.train(trainer, [], signals, filled.eval_every, filled.progress)
+            summary = joining.train(trainer, signals, filled)
         trainer.close()
         trainer.mesh.close()
         return summary
@@ -78,30 +77,37 @@ def _build_member(
     known: Known | None,
 ) -> tuple[Config, Trainer]:
     """Read the data as the run does, if it has begun, and make the trainer. Return the completed options, too."""
-    if known is not None and known.description["caller"] == "command":
-        stored = with_tuples(known.description["options"])
+    if known is not None and known.description["caller"] != "command":
+        raise another_run(joining.path, Change("a program", "the command line"))
+    if known is not None:
+        theirs = with_tuples(known.description["options"])
         for name in ("model", *(name for name in declarations(DataOptions) if name not in OF_A_FILE)):
-            if (own := getattr(config, name)) not in (None, "auto", stored.get(name)):  # before they read the data
-                raise another_run(joining.path, Change.of(spelled(name, one) for one in (stored.get(name), own)))
-        names_data = given.data is not None or given.data_dir is not None
-        data = config.data if names_data else from_rank_0(world, lambda: options_of(joining.path).get("data"))
-        if data != config.data:  # else a built-in data set would count as one more site
-            raise another_run(joining.path, Change(spelled("data", data), "no --data"))
-        taken: dict[str, Any] = {name: stored.get(name) for name in FROM_THE_RUN if getattr(config, name) is None}
+            if (own := getattr(config, name)) not in (None, "auto", theirs.get(name)):  # before they read the data
+                raise another_run(joining.path, Change.of(spelled(name, one) for one in (theirs.get(name), own)))
+        if given.data is None and given.data_dir is None:  # the run has begun since the options were read
+            data = from_rank_0(world, lambda: options_of(joining.path).get("data"))
+            if data != config.data:  # else a built-in data set would count as one more site
+                raise another_run(joining.path, Change(spelled("data", data), "no --data"))
+        taken: dict[str, Any] = {name: theirs.get(name) for name in FROM_THE_RUN if getattr(config, name) is None}
         taken |= {"global_batch": known.ledger.rules.batch} if (config.batch or config.global_batch) is None else {}
         if given.lr is None:  # the run may have begun with other defaults than today's
-            taken |= {"lr": stored.get("lr"), "scale_lr": False}
+            taken |= {"lr": theirs.get("lr"), "scale_lr": False}
         if given.weight_decay is None:
-            taken["weight_decay"] = stored.get("weight_decay")
+            taken["weight_decay"] = theirs.get("weight_decay")
         config = replace(config, **taken)
     if config.is_published:
         from mpitrain.training.command.pretrained import with_model
 
-        config = with_model(world, config, None, signals)
+        config = with_model(world, config, known and joining.path, signals)
     samples = samples_for(world, config, None, known and known.schema, signals=signals)
     config, batch = sized_for(world, config, samples)
     config = config.with_rate_for(batch if known is None else known.ledger.rules.batch)
-    trainer = build(world, replace(config, strategy="sync"), samples, device)
+    initial = None
+    if known is not None:  # as in a resume: the frozen weights are the run's, and no others are read
+        asked = stored(config.described(), config)
+        agreed(world, lambda: refuse_differences(joining.path, known.description, asked))
+        initial = Weights(newest_in(joining.path, world)).stand_ins()
+    trainer = build(world, replace(config, strategy="sync"), samples, device, initial)
     joining.options = config = replace(config, global_batch=trainer.global_batch)
     return config, trainer
 

@@ -15,7 +15,7 @@ from mpitrain.data.samples.protocols import DescribedSamples
 from mpitrain.data.samples.schema import Schema
 from mpitrain.engines.agreement import from_rank_0
 from mpitrain.errors import UsageError
-from mpitrain.training.batches.held_out import has_trained_on, holds_out_others, marks_of
+from mpitrain.training.batches.held_out import has_trained_on, holds_out_others, marks_of, with_earlier
 from mpitrain.training.batches.same_data import data_differ, fingerprint, known_by, site_of
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.reading import samples_for
@@ -44,7 +44,7 @@ def unseen_samples(
         UsageError: The run may have trained on some of them.
     """
     notes = notes_of(world, saved)
-    split = notes.get("split", {})
+    split, *others = with_earlier(notes.get("split", {}))  # of the runs that gave the first weights, and of other sites
 
     def read(config: Config) -> DescribedSamples:
         return samples_for(world, config, run, schema, "train", edition=EDITION if schema else 1)
@@ -74,7 +74,7 @@ def unseen_samples(
     is_split = asked is as_own or asked.data in NAMES or schema is None
     samples = read(asked) if is_split else samples_for(world, asked, run, schema, "score")
     marked = split or _marked_now(world, lambda: read(replace(own, progress="none")))
-    is_seen = schema is not None and has_trained_on(world, samples, marked)
+    is_seen = schema is not None and any(has_trained_on(world, samples, one) for one in (marked, *others))
     is_new = not is_seen and marked.get("marks") and not marked.get("chance")
     if not (is_split or is_new):  # they may be the run's own data in another place
         with suppress(UsageError):

@@ -501,7 +501,8 @@ class Options(DataOptions, Subject):
     init_weights: Path | None = option(
         NETWORK,
         None,
-        "Start from the weights in this .safetensors file, or in the folder of another run, instead of random ones.",
+        "Start from the weights in this .safetensors file, or in the folder of another run, instead of random ones. "
+        "Without --model, take that run's model; and then its data, unless you name others.",
         UTF8,
         keyword=True,
     )

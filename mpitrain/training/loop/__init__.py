@@ -154,19 +154,22 @@ def _fit_joined(
     from mpitrain.training.loop.joined import Joining
     from mpitrain.training.loop.joined.admission import check_program, rule_of
 
-    world, main = trainer.world, trainer.main_learner
+    world = trainer.world
+    main = trainer.main_learner
     if other_folder is not None:
         raise UsageError("join=: expected no other folder and no start= with it, since it names the run", agreed=True)
     agreed(world, lambda: check_program(trainer, callbacks))
-    of_fit = {name: getattr(options, name) for name in ("tensorboard", "profile", "keep", "save_every")}
+    of_fit = {name: getattr(options, name) for name in ("tensorboard", "profile", "save_every")}
     making = main.between_jobs or main.given.strategy
-    joining = Joining(world, folder, agreed(world, lambda: rule_of(making, replace(trainer.options, **of_fit))))
+    joining = Joining(
+        world, folder, agreed(world, lambda: rule_of(making, replace(trainer.options, **of_fit))), callbacks
+    )
     joining.admit(trainer, joining.open(trainer, settings))
     if main.between_jobs is None:
         main.train_synchronously()
         trainer._connect()
     close_when_unused(world, trainer, trainer.resources.close, trainer.mesh)
-    summary = joining.train(trainer, callbacks, signals, options.eval_every, options.progress)
+    summary = joining.train(trainer, signals, options)
     return signals.leave(world) if summary is None else summary
 
 

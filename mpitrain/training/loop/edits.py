@@ -147,7 +147,12 @@ class ProgramTrials:
         trial, last = self._trials[name], stored["last"]
         if stored.get("other_samples") and first_rank(self._trainer.world, self._trainer.samples is self._samples) == 0:
             return "the samples"
-        tried = {"loss": trial.loss, "rates": trial.rates, "samples": trial.samples, "targets": trial.targets}
+        tried: dict[str, Callable[[], Reading | None]] = {
+            "loss": trial.loss,
+            "rates": trial.rates,
+            "samples": trial.samples,
+            "targets": trial.targets,
+        }
         for kind, read in tried.items():
             first = stored["first"].get(kind)
             if is_same(first, last.get(kind)) is False and is_same(first, self._first[name].get(kind)):

@@ -206,6 +206,21 @@ class TrainingLoop(Run):
         """Whether the run has neither taken its last step, nor been stopped."""
         return self.step < self.trainer.batches.last and self.stopped is None
 
+    @property
+    def _position(self) -> tuple[int, int]:
+        """The step and the epoch under which an evaluation is reported."""
+        return self.step, self.epoch
+
+    @property
+    def _length(self) -> tuple[int, int]:
+        """The epochs and the steps that the progress is shown against."""
+        return self.trainer.batches.epochs, self.trainer.batches.last
+
+    @property
+    def _ends_epoch(self) -> bool:
+        """Whether the evaluation that is due is that of an epoch's end."""
+        return self.step % self.trainer.steps_an_epoch == 0
+
     def state_bytes(self) -> int:
         """Return the bytes of the strategies' states, and of the forward and backward that compare the cores."""
         strategies = [one.strategy for one in self.trainer.bound_learners.values()]
@@ -249,15 +264,15 @@ class TrainingLoop(Run):
             self._profile = StepProfile(trainer)
         with ParentStack() as at_the_end:
             at_the_end.enter_context(self._life.running())
-            at_the_end.callback(self._timeline.close)
+            if self._shares.timeline is not None:
+                at_the_end.callback(self._shares.timeline.close)
             self._call("on_start", lambda: (self,), agreeing=True)
             self._carried.start()
             restore_settings(trainer, self._description, self._last_settings)
             if self._opened.trials is not None and self.has_steps_left:
                 self._opened.trials.refuse_lost_changes(self._last_trials, self.folder)
             is_virtual = self._opened.network is not None
-            batches = trainer.batches
-            self._screen = display(self.world, progress, batches.epochs, batches.last, trainer.task.score, is_virtual)
+            self._screen = display(self.world, progress, *self._length, trainer.task.score, is_virtual)
             at_the_end.callback(self._screen.close)
             if not (self._hooks.has_custom_code or trainer.runs_program):
                 at_the_end.enter_context(trainer.passes.undisturbed())
@@ -336,34 +351,26 @@ class TrainingLoop(Run):
         return self.step > before and (is_last or self.step % self._every.evaluation == 0)
 
     def _begin(self, signals: Signals, every: Periods, keep: int) -> None:
-        trainer, world, files = self.trainer, self.world, self.files
-        self._signals, self._every = signals, every
-        record_calls(world, self._opened)
-        frozen = FrozenFiles(world, files, constant_names(trainer), constant_state(trainer), self._opened.saved)
-        if frozen.names and any(one.always_frozen or one.constant_layers for _, one in descendants(trainer.model)):
-            self._omitted = frozen.omitted()
+        trainer = self.trainer
+        world = self.world
+        self._signals = signals
+        self._every = every
         self._description = self._opened.description_of(trainer)
-        self._data = fingerprint(trainer.samples, trainer.shown, trainer.options) if world.rank == 0 else ""
-        epochs = trainer.batches.epochs - trainer.done // trainer.steps_an_epoch
-        self._timeline = Timeline(trainer.mesh.worlds, files.timeline if world.rank == 0 else None, max(1, epochs))
+        self._life, timeline = self._begin_files(keep)
         by_data = trainer.strategy.alike and trainer.mesh.sides["data"] == world.size
         by_data = by_data and not trainer.description.own_step  # which waits at each update
-        self._shares = TimeShares(world, PARTS if by_data else TOGETHER, self._timeline)
+        self._shares = TimeShares(world, PARTS if by_data else TOGETHER, timeline)
         trainer.products.has_had_any = False  # as the shares, of these steps alone
         trainer.products.large_seconds = 0.0
         self._stepped_at = world.now()
         self._saves_first = self._opened.network is None  # before the next evaluation
         self._saving_seconds = 0.0  # that this took the last time
         self._held_out: tuple[int, Evaluation | None] = -1, None  # the last evaluation, and its step
-        own_pace, schema = trainer.pace is not None, schema_in(trainer.samples)
-        itself = weakref.proxy(self)  # a cycle would keep the trainer's memory until Python collects it
-        self._life = RunLife(
-            itself, self._opened, signals, every.save, keep, trainer.steps_an_epoch, own_pace, schema, frozen
-        )
         self._questions = Questions(world)
         if not trainer.strategy.alike:
             from mpitrain.training.loop.replica_steps import ReplicaSteps
 
+            itself = weakref.proxy(self)
             self._replica_steps = ReplicaSteps(
                 world,
                 trainer.mesh.size(INSIDE),
@@ -376,6 +383,21 @@ class TrainingLoop(Run):
         self._checks = HardwareChecks(
             trainer, self._life.attempt, self._life.writer.finish, self._opened.options is None
         )
+
+    def _begin_files(self, keep: int) -> tuple[RunLife, Timeline | None]:
+        """Prepare the run's folder for the steps. Return what saves the run there, and its timeline. Collective."""
+        trainer = self.trainer
+        world = self.world
+        record_calls(world, self._opened)
+        frozen = FrozenFiles(world, self.files, constant_names(trainer), constant_state(trainer), self._opened.saved)
+        if frozen.names and omits_frozen(trainer):
+            self._omitted = frozen.omitted()
+        self._data = fingerprint(trainer.samples, trainer.shown, trainer.options) if world.rank == 0 else ""
+        epochs = trainer.batches.epochs - trainer.done // trainer.steps_an_epoch
+        timeline = Timeline(trainer.mesh.worlds, self.files.timeline if world.rank == 0 else None, max(1, epochs))
+        itself = weakref.proxy(self)  # a cycle would keep the trainer's memory until Python collects it
+        periods = self._every.save, keep, trainer.steps_an_epoch, trainer.pace is not None
+        return RunLife(itself, self._opened, self._signals, *periods, schema_in(trainer.samples), frozen), timeline
 
     def _evaluate_and_save(self, saves: bool) -> bool:
         """Do the evaluation that is due, report it, and save if it `saves`. Return True if a signal has come meanwhile.
@@ -391,7 +413,7 @@ class TrainingLoop(Run):
             self._saving_seconds = world.now() - began
         began = world.now()
         try:
-            self._report(self.step % self.trainer.steps_an_epoch == 0, evaluate=True)
+            self._report(self._ends_epoch, evaluate=True)
         except Diverged as error:
             if error.agreed:
                 self._life.writer.discard(self.step)
@@ -471,7 +493,7 @@ class TrainingLoop(Run):
             elif self._profile is not None:
                 done = self._next_step(self._ask())
             else:
-                done = trainer.step(trainer.asking(self._ask, until))
+                done = self._ordinary_step(until)
         except Diverged as error:
             raise self._life.with_last_checkpoint(error) from None
         self._carried.after_step()
@@ -490,6 +512,10 @@ class TrainingLoop(Run):
         if done.exchanged.asked is None and trainer.pace is None:
             return self._questions.ask(self._asked, done.ended - done.begun)
         return Asked(*done.exchanged.asked or ())
+
+    def _ordinary_step(self, until: int) -> StepDone:
+        """Take the next step of the trainer's own batches and schedule."""
+        return self.trainer.step(self.trainer.asking(self._ask, until))
 
     def _note_step(self, done: StepDone) -> None:
         """Report a step; where replicas have their own losses, as soon as the sum of those is known."""
@@ -577,9 +603,10 @@ class TrainingLoop(Run):
         results = {f"test_{name}": value for name, value in held_out.metrics.items()} if held_out else {}
         results |= held_out.own.fields if held_out and held_out.own else {}
         costs = {"seconds": self._seconds + totals.seconds} | self._sent_bytes()
+        step, epoch = self._position
         if not epoch_ended:
-            self._write("evaluation", self.step, self.epoch, results | costs | {"apart": apart})
-            self._screen.evaluation(self.step, held_out, apart)
+            self._write("evaluation", step, epoch, results | costs | {"apart": apart})
+            self._screen.evaluation(step, held_out, apart)
             return
         shares, score = self._shares.resolve(), trainer.task.score
         self._seconds += totals.seconds
@@ -596,8 +623,8 @@ class TrainingLoop(Run):
             **shares.fields,
             **costs,
         }
-        self._write("epoch", self.step, self.epoch, line | {"apart": apart})
-        end = EpochEnd(self.epoch, self.step, self._stepped_at, totals.mean_results, apart)
+        self._write("epoch", step, epoch, line | {"apart": apart})
+        end = EpochEnd(epoch, step, self._stepped_at, totals.mean_results, apart)
         self._screen.epoch(end, totals.loss if totals.targets else math.nan, held_out, totals.rate, shares)
         self._totals.seconds = 0.0  # `_seconds` has them now
 
@@ -709,6 +736,11 @@ class TrainingLoop(Run):
         if world.rank == 0 and progress != "none":
             show(terminal(progress), without_added(summary), str(files.path), trainer.task)
         return summary
+
+
+def omits_frozen(trainer: BaseTrainer) -> bool:
+    """Return whether the files of weights only refer to the frozen ones, as to the pretrained weights under LoRA."""
+    return any(one.always_frozen or one.constant_layers for _, one in descendants(trainer.model))
 
 
 def checksums_of(learner: BoundLearner) -> tuple[int, ...]:

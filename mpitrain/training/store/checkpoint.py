@@ -886,17 +886,22 @@ def omitted_names(omitted: Omitted | None) -> Collection[str]:
     return () if omitted is None else omitted.files.names
 
 
-def write_weights(path: Path, arrays: Mapping[str, Any], omitted: Omitted | None = None) -> None:
+def write_weights(
+    path: Path, arrays: Mapping[str, Any], omitted: Omitted | None = None, best: Mapping[str, Any] | None = None
+) -> None:
     """Write a file of `arrays`, which may be lazy, in float32, for this and other programs.
 
-    The `omitted` ones are only listed. The attributes of custom layers keep their types.
+    The `omitted` ones are only listed. The attributes of custom layers keep their types. For the `best` weights of
+    a run, give their step and result.
     """
     arrays = for_a_file(arrays.lazy() if isinstance(arrays, Weights) else arrays)
     attributes = {name: np.asarray(arrays[name]) for name in sorted(attribute_names(arrays))}
     others = {*attributes, *omitted_names(omitted)}
     shapes = {name: tuple(array.shape) for name, array in arrays.items() if name not in others}
     blocks = (block for name in shapes for block in blocks_of(arrays[name], np.float32))
-    write_whole(path, _weights_file(shapes, blocks, attributes, {}, omitted))
+    write_whole(
+        path, _weights_file(shapes, blocks, attributes, {} if best is None else {BEST: json.dumps(best)}, omitted)
+    )
 
 
 def write_best(

@@ -4,19 +4,23 @@
         0-9f8a7b6c.safetensors        the weights, and the ledger (loop/joined/ledger.py)
         1-00c4d1e2.safetensors        the velocity of the outer optimiser, which only the closing member reads
         manifest.json, schema.json
-        NAME.250.here                 a member takes part, and needs 250 ms to answer
         NAME.5d41402a.change          its change of the weights; the name has the checksum
         9c1185a5.due                  a member with these data has given its change, so others with them follow
-        closing.0                     some member is closing the round; only a hint, so that not all read all
+        closing.0                     names the member that closes the round; only a hint, so that not all read all
         NAME.result/                  the next result, until it is renamed to checkpoints/13
+        best.safetensors              new best weights, until a member moves them into the run's folder
+    checkpoints/NAME.alive            a member's sign of life (signs.py)
 
 A round has one result, by two rules. A result gets its name by one `rename` of its folder, which fails if a folder of
 that name has files. And rounds are deleted oldest first: a member that was frozen until round 13 is gone has lost its
 draft with round 12, so it has nothing to rename. Listings, markers and clocks only decide how long members wait.
+
+Files are read, and not mapped: NFS cannot remove a file that a process has mapped.
 """
 
 import errno
 import json
+import math
 import os
 import re
 import shutil
@@ -25,6 +29,7 @@ import time
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -32,12 +37,13 @@ import numpy as np
 
 from mpitrain.base.files import private_name
 from mpitrain.base.files.access import NOTED, create, group_for, restrict
+from mpitrain.base.files.tensor_files import tensors_in
 from mpitrain.base.messages.spelling import named
 from mpitrain.errors import UsageError
 from mpitrain.training.store.checkpoint import Origin, file_content, read, run_notes, seal
-from mpitrain.training.store.damage import MISSING, Damaged, reading
+from mpitrain.training.store.damage import MISSING, Damaged, checking, reading
 from mpitrain.training.store.formats import FORMAT
-from mpitrain.training.store.rank_files import RankFile, RankFiles
+from mpitrain.training.store.rank_files import EXPECTED, RankFile, RankFiles
 from mpitrain.training.store.run_folder import MANIFEST, SCHEMA, RunFolder, cannot_write
 
 Arrays = Mapping[str, np.ndarray]
@@ -46,7 +52,7 @@ LEDGER = "ledger"
 """The key of the ledger in the entry "run" of a result."""
 
 KEPT = 3
-"""So many results stay, so that a reader has two rounds to open the newest."""
+"""At least so many results stay, so that a reader has two rounds to open the newest."""
 
 JOINED = "joined"
 """The key in the description of a run by which it is known as one that jobs join."""
@@ -55,7 +61,7 @@ FOUNDING = "founding"
 """The folder in checkpoints/ from which the founder's other files move to their places."""
 
 NAME = r"[\w-]{1,80}"
-HERE, CHANGE = re.compile(rf"({NAME})\.(\d{{1,9}})\.here"), re.compile(rf"({NAME})\.([0-9a-f]{{8}})\.change")
+CHANGE = re.compile(rf"({NAME})\.([0-9a-f]{{8}})\.change")
 
 LATEST_LISTING = 70
 """Seconds; by default, NFS trusts its cache of a folder for at most 60."""
@@ -74,13 +80,6 @@ class Result(NamedTuple):
     ledger: Mapping[str, Any]
     notes: Mapping[str, Any] = {}
     files: Sequence[RankFile] = ()
-
-
-class Presence(NamedTuple):
-    """The members of a round by name: the seconds that each needs to answer, and the files of their changes."""
-
-    paces: dict[str, float]
-    changes: dict[str, Path]
 
 
 class Rounds:
@@ -114,7 +113,7 @@ class Rounds:
                 f"folder; to share the model with its group alone, run chmod o-rwx {path}"
             )
 
-    def _share(self, *paths: Path) -> None:
+    def share(self, *paths: Path) -> None:
         """Let the group use and remove these files and folders of ours, if it may write into the run's folder."""
         run = self.run.path.stat()
         if not run.st_mode & stat.S_IWGRP:
@@ -137,11 +136,18 @@ class Rounds:
 
     # Results
 
-    def newest(self) -> int | None:
-        """Return the number of the newest result that this host sees; None if the run has not begun."""
+    def listing(self) -> list[str]:
+        """Return the names in checkpoints/, as this host sees them. On NFS they may be a minute old."""
         with suppress(*MISSING), reading(self.run.checkpoints):
-            return max((int(name) for name in os.listdir(self.run.checkpoints) if name.isdecimal()), default=None)
-        return None
+            return os.listdir(self.run.checkpoints)
+        return []
+
+    def newest(self, known: int | None = None) -> int | None:
+        """Return the newest result's number; None if the run has not begun. That after `known` needs no listing."""
+        numbers = [int(name) for name in self.listing() if name.isdecimal()]
+        if known is not None and max(numbers, default=known) <= known and _exists(self._of(known + 1)):
+            return known + 1
+        return max(numbers, default=None)
 
     def newest_result(self, has_begun: bool = False) -> Result | None:
         """Return the newest result; None if the run has not begun. If it `has_begun`, wait until this host sees it."""
@@ -169,14 +175,15 @@ class Rounds:
                         f"{self.run.path} holds the run of one job, expected one that jobs join; choose another "
                         f"folder, and give this one as {named('init_weights')}"
                     )
-                arrays = _verified(found.states[0])
+                files = RankFiles(found.states.folders, found.states.table)  # the headers of those are mapped
+                arrays = _read(files[0].path, files[0].checksum)
                 schema = (path / SCHEMA).read_bytes() if found.origin.schema else b""
                 if schema and f"{zlib.crc32(schema):08x}" != found.origin.schema:
                     raise Damaged(f"{path / SCHEMA}: damaged: expected the checksum {found.origin.schema}")
             except Damaged as error:
                 raise Damaged(f"{error}; end all members, and remove {path} to go on from the round before") from None
             notes = run_notes(arrays.pop("run"))
-            return Result(number, found.origin, schema, arrays, notes.pop(LEDGER), notes, found.states)
+            return Result(number, found.origin, schema, arrays, notes.pop(LEDGER), notes, files)
         return None
 
     def create(self, first: Result, frozen: Arrays, write_others: Callable[[RunFolder], None]) -> None:
@@ -199,7 +206,7 @@ class Rounds:
             _write_result(draft / "0", first, {}, sizes)
             _write_file(others.metrics, [])
             write_others(others)
-            self._share(draft, *draft.rglob("*"))
+            self.share(draft, *draft.rglob("*"))
             _rename_unless_there(draft, run.checkpoints)
         except OSError as error:
             raise cannot_write(run.path, error) from None
@@ -215,29 +222,56 @@ class Rounds:
                     path.rename(self.run.path / path.name)
             folder.rmdir()
 
-    def close_round(self, base: Result, name: str, following: Callable[[Arrays, int], tuple[Result, Arrays]]) -> None:
+    def close_round(
+        self,
+        base: Result,
+        name: str,
+        following: Callable[[Arrays, int], tuple[Result, Arrays]],
+        write_best: Callable[[Path, Path, Mapping[str, Any]], None],
+    ) -> None:
         """Make the result that follows `base`, unless another member has done so.
 
-        `following` returns it with its velocity, given that of `base` and the oldest round that is not deleted.
+        Args:
+            base: The result from which the round has started.
+            name: That of this member.
+            following: Returns the next result with its velocity, given that of `base` and the oldest round left.
+            write_best: Writes the weights of a result's folder into a file, with a note about their score.
         """
         if _exists(self._of(base.number + 1)):
             return
-        draft = self._of(base.number) / f"{name}.result"
+        folder = self._of(base.number)
+        draft = folder / f"{name}.result"
         try:
             with self._unless_deleted(base.number):
-                self.log(base.ledger["offset"], base.ledger["lines"])  # in case that its closer has died
-                oldest = self._delete(base.ledger["oldest"], base.number + 2 - KEPT)
-                own = [file for file in base.files if file.path.parent == self._of(base.number)]
-                made = following(_verified(own[1]) if own[1:] else {}, oldest)
+                self.announce(base)  # in case that its closer has died
+                oldest = self._delete(base.ledger["oldest"], base.number + 2 - max(KEPT, base.ledger.get("keep", 0)))
+                own = [file for file in base.files if file.path.parent == folder]
+                result, velocity = following(_read(own[1].path, own[1].checksum) if own[1:] else {}, oldest)
                 draft.mkdir()
-                self._share(draft)  # at once: others must be able to delete it if this member dies
+                self.share(draft)  # at once: others must be able to delete it if this member dies
+                if (best := result.ledger["best"]) != (earlier := base.ledger.get("best", {})):
+                    write_best(folder, draft / self.run.best.name, best)
+                    if earlier and earlier["sites"] != best["sites"] and _exists(self.run.best):  # not comparable
+                        kept = self.run.best.with_stem(f"best-{earlier['step']:d}")
+                        self.publish(base.number, kept, partial(shutil.copy, self.run.best, follow_symlinks=False))
                 frozen = {file.path.name: file.nbytes for file in base.files if file.path.parent == self.run.frozen}
-                _write_result(draft, *made, frozen)
-                self._share(*draft.iterdir())
-                if _rename_unless_there(draft, self._of(base.number + 1)):
-                    self.log(made[0].ledger["offset"], made[0].ledger["lines"])
+                _write_result(draft, result, velocity, frozen)
+                self.share(*draft.iterdir())
+                if _rename_unless_there(draft, self._of(result.number)):
+                    for path in (self.run.summary, self.run.weights) if base.ledger["has_ended"] else ():
+                        path.unlink(missing_ok=True)  # the run has been lengthened
+                    self.announce(result)
         finally:
             shutil.rmtree(draft, ignore_errors=True)
+
+    def announce(self, result: Result) -> None:
+        """Write a result's lines of the metrics, and move its best weights into the run's folder.
+
+        Each closer does so for its base first, and a file can be moved only once. So no later weights are replaced.
+        """
+        self.log(result.ledger["offset"], result.ledger["lines"])
+        with suppress(FileNotFoundError):
+            (self._of(result.number) / self.run.best.name).rename(self.run.best)
 
     def _delete(self, oldest: int, stop: int) -> int:
         """Delete the rounds from `oldest` up to `stop`, each only if all earlier ones are gone. Return the next one."""
@@ -258,46 +292,46 @@ class Rounds:
         except OSError as error:
             raise cannot_write(self.run.metrics, error) from None
 
-    def publish(self, path: Path, write: Callable[[Path], None]) -> None:
-        """Let `write` make a file of the run under another name, and rename it; unless that file is there."""
-        if not _exists(path):
+    def publish(self, number: int, path: Path, write: Callable[[Path], object]) -> None:
+        """Let `write` make a file of the run's folder, unless another member has done so in the round `number`."""
+        if self.mark(number, f"{path.name}.published") or not _exists(path):
             write(draft := private_name(path))
-            self._share(draft)
+            self.share(draft)
             draft.replace(path)
 
     # A round
 
-    def announce(self, number: int, name: str, pace: float) -> None:
-        """Say that a member takes part in a round, and may need `pace` seconds to give its change."""
-        self.mark(number, f"{name}.{round(1000 * pace)}.here")
-
-    def mark(self, number: int, marker: str) -> bool:
-        """Make an empty file in a round. Return False if it was there, or if the round has been deleted."""
-        with self._unless_deleted(number), suppress(FileExistsError):
-            create(self._of(number) / marker).close()
+    def mark(self, number: int, marker: str, content: str = "") -> bool:
+        """Make a small file in a round. Return False if it was there, or if the round has been deleted."""
+        with self._unless_deleted(number), suppress(FileExistsError), create(self._of(number) / marker) as file:
+            file.write(content.encode())
+            self.share(self._of(number) / marker)
             return True
         return False
+
+    def claim(self, number: int, attempt: int, name: str) -> str:
+        """Return the member that has claimed an `attempt` to close a round: `name`, if none had; "" if unknown."""
+        marker = f"closing.{attempt}"
+        return name if self.mark(number, marker, name) else read_marker(self._of(number) / marker) or ""
 
     def is_due(self, number: int, data: str) -> bool:
         """Return whether a member with these `data` has given its change to a round."""
         return _exists(self._of(number) / f"{data}.due")
 
-    def give(self, number: int, name: str, arrays: Arrays, notes: Mapping[str, Any]) -> None:
-        """Write a member's change to a round. Its `notes` name its "data"."""
+    def give(self, number: int, name: str, arrays: Arrays, notes: Mapping[str, Any]) -> dict[str, Path]:
+        """Write a member's change to a round, and return it as `changes` does. Its `notes` name its "data"."""
         self.mark(number, f"{notes['data']}.due")  # first, so that all write at the same time
         with self._unless_deleted(number):
-            _write(self._of(number), f"{name}.{{}}.change", {**arrays, "run": _packed(notes)}, self._share)
+            (file,) = _write(self._of(number), f"{name}.{{}}.change", {**arrays, "run": _packed(notes)}, self.share)
+            return {name: self._of(number) / file}
+        return {}
 
-    def presence(self, number: int) -> Presence:
-        """Return the members that have announced themselves in a round, and the files of its changes."""
-        found = Presence({}, {})
+    def changes(self, number: int) -> dict[str, Path]:
+        """Return the file of each change to a round, by the name of its member."""
         with self._unless_deleted(number):
-            for file in sorted(os.listdir(self._of(number))):
-                if here := HERE.fullmatch(file):
-                    found.paces[here[1]] = max(found.paces.get(here[1], 0.0), int(here[2]) / 1000)
-                elif change := CHANGE.fullmatch(file):
-                    found.changes[change[1]] = self._of(number) / file
-        return found
+            found = filter(None, map(CHANGE.fullmatch, sorted(os.listdir(self._of(number)))))
+            return {one[1]: self._of(number) / one[0] for one in found}
+        return {}
 
 
 def is_joined(run: RunFolder) -> bool:
@@ -317,18 +351,33 @@ def refuse_joined(run: RunFolder) -> None:
         )
 
 
-def open_change(path: Path) -> RankFile:
+def read_change(path: Path) -> dict[str, np.ndarray]:
     """Return the arrays of a change. Raise `UsageError` or `OSError` unless the file is as it was written."""
-    if not stat.S_ISREG((state := path.lstat()).st_mode):
+    if not stat.S_ISREG(path.lstat().st_mode):
         raise Damaged(f"{path}: not a plain file")
-    file = RankFile(path, state.st_size, int(path.name.split(".")[1], 16))
-    file.verify()
-    return file
+    return _read(path, int(path.name.split(".")[1], 16))
 
 
-def _verified(file: RankFile) -> dict[str, np.ndarray]:
-    file.verify()
-    return dict(file)
+def _read(path: Path, checksum: int) -> dict[str, np.ndarray]:
+    """Return the arrays in a file. Raise `Damaged` unless it has this `checksum`."""
+    with checking(path, EXPECTED), path.open("rb") as file:
+        content = np.fromfile(file, np.uint8)
+        if zlib.crc32(content.data) != checksum:
+            raise Damaged(f"{path}: damaged: expected the checksum in its name")
+        tensors = tensors_in(lambda start, stop: content[start:stop], len(content))[0].items()
+        return {
+            name: np.frombuffer(content.data, dtype, math.prod(shape), start).reshape(shape)
+            for name, (dtype, shape, start) in tensors
+        }
+
+
+def read_marker(path: Path) -> str | None:
+    """Return the text of another member's small file: None if it is not there, "" if it cannot be read."""
+    try:
+        with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb", buffering=0) as file:
+            return (file.read(100) or b"").decode(errors="replace")
+    except OSError as error:
+        return None if isinstance(error, FileNotFoundError) else ""
 
 
 def _exists(path: Path) -> bool:

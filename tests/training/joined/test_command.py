@@ -35,7 +35,6 @@ def test_a_member_reads_its_own_table_as_the_run_does_and_all_commands_read_the_
     assert "open to --join, after 1 round" in here("runs", ".")[1]
     assert here("eval", "common")[0] == 0
     assert "with --target label, found --target colour" in here(*JOIN, "--data", "south.csv", "--target", "colour")[2]
-    assert "north.csv, found no --data" in here(*JOIN)[2]
     code, out, _ = here(*JOIN, "--data", "south.csv")
     assert code == 0
     assert "epoch 6/6" in out
@@ -67,6 +66,7 @@ def test_no_file_in_the_folder_is_run_as_code(here, tmp_path):
         ("report", "common"),
     ):
         assert here(*command)[0] == 0
+    assert here("--join", "common")[0] == 2
     assert here("--resume", "common")[::2] == (
         2,
         "mpitrain: common holds a run that jobs join, expected the run of one job; give it as --join, or as "
@@ -115,6 +115,50 @@ def test_a_member_that_names_no_rate_or_decay_takes_those_of_the_run(here):
     assert here(*JOIN, "--steps", 1, "--lr", 0.03, "--weight-decay", 0.02)[0] == 0
     assert "with --lr 0.03, found --lr 0.04" in here(*JOIN, "--steps", 1, "--lr", 0.04)[2]
     assert here(*JOIN, "--steps", 1)[0] == 0
+
+
+def test_a_member_needs_no_option_but_the_folder(here, tmp_path):
+    write_site(tmp_path / "north.csv", 200)
+    own = "--data", "north.csv", "--target", "label", "--hidden", 5, "--optimiser", "lion", "--clip", 2, "--seed", 3
+    assert here(*JOIN, *own, "--freeze", "fc1.*", "--epochs", 4, "--global-batch", 20, "--steps", 4)[0] == 0
+    assert here("--join", "common", "--batch", 10, "--seed", 1, "--steps", 2)[0] == 0
+    assert here("--join", "common")[0] == 0
+    summary = json.loads((tmp_path / "common/summary.json").read_text())
+    assert (summary["data"], round(summary["epochs"]), summary["global_batch"]) == ("north.csv", 4, 20)
+
+
+def test_a_shared_folder_cannot_make_a_member_read_its_private_data(here, tmp_path):
+    write_site(tmp_path / "north.csv", 200)
+    (tmp_path / "north.csv").chmod(0o600)
+    (tmp_path / "common").mkdir()
+    (tmp_path / "common").chmod(0o2770)
+    assert here(*JOIN, "--data", "north.csv", "--steps", 1)[0] == 0
+    assert "closed to the others who may write there; if you want" in here("--join", "common")[2]
+    assert here("--join", "common", "--data", "north.csv", "--steps", 1)[0] == 0
+
+
+def test_the_weights_of_a_run_bring_its_model_and_its_data(here, tmp_path):
+    (tmp_path / "book.txt").write_text("the king and the queen of this land will come\n" * 400)
+    gpt = "--model", "gpt", "--layers", 1, "--width", 16, "--heads", 2, "--sequence", 16, "--data", "book.txt"
+    assert here(*gpt, "--schedule-steps", 3, "--folder", "first")[0] == 0
+    assert here("--init-weights", "first", *JOIN, "--schedule-steps", 2)[0] == 0
+    assert here("--init-weights", "first/weights.safetensors", "--folder", "next", "--schedule-steps", 2)[0] == 0
+    first, *others = (json.loads((tmp_path / one / "summary.json").read_text()) for one in ("first", "common", "next"))
+    assert [(one["parameters"], one["data"]) for one in others] == [(first["parameters"], "book.txt")] * 2
+
+
+def test_no_command_scores_the_rows_that_any_site_has_trained_on(here, tmp_path):
+    for name, count in ("north", 200), ("south", 300):
+        write_site(tmp_path / f"{name}.csv", count)
+        assert here(*JOIN, "--data", f"{name}.csv", "--epochs", 9, "--steps", 4, "--seed", count)[0] == 0
+    assert here("--join", "common", "--data", "south.csv", "--seed", 1, "--steps", 1)[0] == 0
+    assert here("--init-weights", "common", "--epochs", 1, "--folder", "next")[0] == 0
+    for name in "north", "south":
+        header, *rows = (tmp_path / f"{name}.csv").read_text().splitlines()
+        (tmp_path / "sorted.csv").write_text("\n".join([header, *sorted(rows)]) + "\n")
+        for command in ("--join", "common"), ("--init-weights", "common"), ("eval", "common"), ("eval", "next"):
+            code, _, err = here(*command, "--data", "sorted.csv")
+            assert (code, "has trained on many" in err) == (2, True), (name, command)
 
 
 def leave(*jobs):

@@ -96,7 +96,7 @@ def test_other_data_get_the_normalisation_of_the_run_and_lengthen_it(tmp_path):
     [
         ({"model": network(7)}, "its members train with .*6.*, found .*7"),
         ({"lr": 0.2}, "lr=0.1, found lr=0.2"),
-        ({"epochs": 4}, "epochs=3, found epochs=4"),
+        ({"schedule_steps": 40}, "epochs=3, found schedule_steps=40"),
         ({"strategy": "local(every=5)"}, "every=4 in the strategy, found every=5"),
         ({"strategy": "diloco(every=4)"}, "outer_lr=1.0 in the strategy, found outer_lr=0.7"),
         ({"optimiser": "adam"}, "SGD as the optimiser, found Adam"),
@@ -105,7 +105,8 @@ def test_other_data_get_the_normalisation_of_the_run_and_lengthen_it(tmp_path):
         ({"strategy": "diloco(fragments=2)"}, r"diloco\(fragments=...\): expected none with join="),
         ({"compress": "bf16"}, "compress='bf16': expected none with join="),
         ({"average": 0.9}, "average=0.9: expected none with join="),
-        ({"callbacks": [callbacks.KeepBest()]}, "KeepBest: expected none with join="),
+        ({"callbacks": [callbacks.KeepBest()]}, "the highest accuracy as the best, found the lowest loss"),
+        ({"callbacks": [callbacks.KeepBest("mine")]}, "expected one of loss, accuracy with join="),
     ],
 )
 def test_another_job_is_refused_by_the_difference(tmp_path, options, words):
@@ -162,6 +163,16 @@ def test_the_same_program_joins_with_other_ranks_data_and_seed_and_after_its_own
     assert join(tmp_path, model=Own(), init_weights=tmp_path, steps=1, **common)["steps"] == 1
 
 
+def test_another_loss_or_rate_is_refused_also_after_the_founder_has_loaded_weights(tmp_path):
+    mpitrain.fit(trainer(strategy="sync", steps=3), tmp_path / "first", progress="none")
+    common = {"task": own_task(), "lr": lambda step, steps: 0.1 * (1 - step / steps), "schedule": None, "steps": 2}
+    join(tmp_path / "run", init_weights=tmp_path / "first", **common)
+    for other, words in [({"task": own_task(-1)}, "other losses"), ({"lr": lambda step, steps: 0.1}, "other rates")]:
+        with pytest.raises(UsageError, match=words):
+            join(tmp_path / "run", **common | other)
+    assert join(tmp_path / "run", samples=points(160, seed=1), **common)["steps"] == 2  # whose schedule is longer
+
+
 def test_sites_with_the_same_labels_and_held_out_samples_are_two(tmp_path):
     own = points()
     rows = np.random.default_rng(1).permuted(own.train_inputs, axis=0)  # with the same normalisation
@@ -189,6 +200,35 @@ def test_members_may_differ_in_seed_batch_and_device_but_not_in_frozen_weights(t
     join(tmp_path / "frozen", steps=1, freeze="0.*")
     with pytest.raises(UsageError, match="certain frozen weights, found others"):
         join(tmp_path / "frozen", seed=1, freeze="0.*")
+
+
+def test_a_run_is_lengthened_also_after_its_end_and_a_job_with_the_old_length_goes_on(tmp_path):
+    join(tmp_path)
+    first = (tmp_path / "weights.safetensors").read_bytes()
+    assert join(tmp_path, epochs=5, steps=4)["steps"] == 4
+    assert not (tmp_path / "summary.json").exists()
+    assert join(tmp_path)["steps"] == 2 * 6 - 4
+    assert json.loads((tmp_path / "summary.json").read_text())["steps"] == 5 * 6
+    assert (tmp_path / "weights.safetensors").read_bytes() != first
+
+
+@pytest.mark.parametrize(("keeping", "pick"), [((), "accuracy"), ([callbacks.KeepBest("loss", mode="max")], "loss")])
+def test_a_run_keeps_its_best_weights_and_as_many_results_as_asked_for(tmp_path, keeping, pick):
+    mpitrain.fit(trainer(epochs=6), join=tmp_path, callbacks=keeping, keep=5, progress="none")
+    assert len(list((tmp_path / "checkpoints").iterdir())) == 5
+    best = max(lines(tmp_path, "epoch"), key=lambda line: (line[f"test_{pick}"], -line["test_loss"]))
+    assert json.loads((tmp_path / "summary.json").read_text())["best"]["step"] == best["step"]
+    logits = mpitrain.load(tmp_path, network(), best=True).predict((own := points()).test_inputs)
+    loss = -nn.log_softmax(logits)[np.arange(32), own.test_targets].mean()
+    assert loss == pytest.approx(best["test_loss"], rel=1e-4)
+
+
+def test_the_best_weights_before_a_new_site_stay_beside_those_of_all(tmp_path):
+    join(tmp_path, steps=10)
+    before = (tmp_path / "best.safetensors").read_bytes()
+    join(tmp_path, samples=points(160, seed=1))
+    (kept,) = tmp_path.glob("best-*.safetensors")
+    assert kept.read_bytes() == before != (tmp_path / "best.safetensors").read_bytes()
 
 
 def test_a_member_whose_steps_reach_the_end_ends_the_run(tmp_path):

@@ -11,6 +11,8 @@ import numpy as np
 import pytest
 from joined_histories import History, drawn_history
 
+from mpitrain.training.loop.joined.member import Wish
+
 FROZEN = 100
 """Simulated seconds."""
 
@@ -27,6 +29,7 @@ def check(history):
     assert history.jobs[-1].has_ended
     assert ledger.samples >= ledger.total
     assert all("No space left" in str(job.error) for job in history.jobs if job.error)
+    assert json.loads((history.path / "best.safetensors").read_text()) == ledger.best
     lines = [json.loads(line) for line in (history.path / "metrics.jsonl").read_text().splitlines()]
     assert sum(line["samples"] for line in lines if line["kind"] == "step") == ledger.samples
     return counted
@@ -48,7 +51,7 @@ def test_a_closer_that_stops_at_any_call_changes_no_result(tmp_path, kind):
 
         def fault(job, call, at=at):
             if job is history.jobs[0] and job.calls == at:  # noqa: B023
-                history.kill() if kind == "kill" else history.sleep(FROZEN)  # noqa: B023
+                history.kill() if kind == "kill" else history.freeze(FROZEN)  # noqa: B023
 
         history = History(tmp_path / str(at), 12, every=1, fault=fault)
         history.start(0, 0.2)
@@ -80,7 +83,7 @@ def test_a_newcomer_is_in_the_next_round(tmp_path):
 
 
 @pytest.mark.parametrize("members", [2, 3, *(pytest.param(count, marks=pytest.mark.thorough) for count in (5, 8))])
-def test_a_dead_member_costs_one_deadline_and_only_its_own_round(tmp_path, members):
+def test_a_dead_member_costs_one_silence_and_only_its_own_round(tmp_path, members):
     history = History(tmp_path, 100 * members, 20)
     history.fault = lambda job, call: history.kill() if job is history.jobs[0] and history.now > 3 else None
     for _ in range(members):
@@ -88,7 +91,7 @@ def test_a_dead_member_costs_one_deadline_and_only_its_own_round(tmp_path, membe
     counted = check(history.run())
     seconds = np.diff([ledger.seconds for _, _, ledger in history.results])
     assert (seconds > 2.2).sum() == 1
-    assert seconds.max() < 2 + 0.5 + 3 * 0.15 + 0.2  # a round, and a deadline with three steps and three pauses
+    assert seconds.max() < 2 + 1 + 1 + 0.3  # a round, a second of silence, and a second between two looks
     for job in history.jobs[1:]:
         assert counted[job.steps[:-5]].all()  # the last few were taken while it waited for the end
 
@@ -146,3 +149,64 @@ def test_a_round_whose_deletion_fails_keeps_the_later_ones(tmp_path, monkeypatch
     history.start(0, 0.1)
     check(history.run())
     assert (tmp_path / "checkpoints/2/manifest.json").exists()
+
+
+@pytest.mark.parametrize("data", ["data", "other"])
+def test_a_living_member_is_waited_for_however_long_some_of_its_steps_take(tmp_path, data):
+    history = History(tmp_path, 100, every=10)
+    history.ledger = replace(history.ledger, sizes={"data": 100, data: 100})
+    slow = history.start(0, lambda step: 100 if step % 8 == 7 else 0.1, data=data)
+    history.start(0.5, 0.1)
+    history.run()
+    assert all(steps_in_rounds(history, slow)[:-2])
+
+
+def test_a_member_whose_steps_have_not_counted_says_so_and_the_others_say_who_comes_and_goes(tmp_path, caplog):
+    caplog.set_level("INFO", "mpitrain")
+    history = History(tmp_path, 200, every=10)
+
+    def freeze_once(job, call):
+        if job is history.jobs[1] and len(job.steps) == 13 and not job.thaws_at:
+            history.freeze(5)
+
+    history.fault = freeze_once
+    history.start(0, 0.1)
+    history.start(0, 0.1, last=50)
+    history.run()
+    said = [text.partition(": ")[2] for text in caplog.messages]
+    assert said.count("3 steps of this job did not count: the round has ended without them") == 1
+    of_second = [text.split()[1] for text in said if text.startswith("job1 ")]
+    assert of_second == ["joins,", "is", "joins,", "leaves"]
+
+
+def test_after_a_signal_a_member_does_not_wait_for_a_slow_site_and_its_change_counts(tmp_path):
+    history = History(tmp_path, 40, every=10)
+    history.ledger = replace(history.ledger, sizes={"data": 20, "slow": 20})
+    history.start(0, 10, data="slow")
+    hurried = history.start(1, 0.1, last=4)
+    hurried.leaves_by = Wish.HURRY
+    history.run()
+    assert hurried.member.base.number == 0
+    assert steps_in_rounds(history, hurried)[0] == 4
+
+
+@pytest.mark.parametrize("every", [2, 500])
+def test_a_small_site_alone_trains_only_its_share_and_the_large_one_ends_the_run(tmp_path, every, caplog):
+    history = History(tmp_path, 200, every)
+    history.ledger = replace(history.ledger, sizes={"data": 190, "small": 10})
+    small, large = history.start(0, 0.1, data="small"), history.start(500, 0.1)
+    history.run()
+    assert (small.has_ended, small.member.ledger.samples, large.has_ended) == (False, 10, True)
+    assert "start it again when the other sites are back" in caplog.text
+
+
+def test_the_best_weights_are_those_of_the_lowest_loss_of_all_evaluations(tmp_path):
+    history = History(tmp_path, 80)
+    history.eval_every = 8
+    history.start(0, 0.1)
+    history.start(0, 0.1)
+    check(history.run())
+    losses = {ledger.step: abs(x.sum() - 20) for _, x, ledger in history.results if ledger.evaluates}
+    best = json.loads((tmp_path / "best.safetensors").read_text())
+    assert (best["step"], best["value"]) == pytest.approx(min(losses.items(), key=lambda one: one[1]))
+    assert min(losses) < best["step"] < max(losses)

@@ -6,15 +6,17 @@ A member is a job that trains synchronously inside. Members meet only in a folde
 
     admission.py          who may join
     same_program.py       whether its code computes what the founder's does
+    units.py              whether its data have the founder's units
+    member_loop.py        the ordinary loop of `fit`, as a member runs it
     member.py             when a member trains, gives its change, waits, and closes a round
-    ledger.py             what closing a round computes
-    worker.py             the trainer of a member
+    closing.py            what closing a round computes
+    ledger.py             the plain values of a result
     ../../store/rounds.py the files, and why a round has only one result
+    ../../store/signs.py  how a member shows that it lives
 """
 
 import os
 import re
-import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -26,31 +28,32 @@ import numpy as np
 
 from mpitrain.base.files.access import NOTED, Barrier
 from mpitrain.base.messages.log import logger
-from mpitrain.base.messages.spelling import named, spelled
+from mpitrain.base.messages.spelling import spelled
 from mpitrain.data.samples.protocols import Form
 from mpitrain.data.samples.schema import Schema, schema_in
 from mpitrain.engines.agreement import agreed, from_rank_0, gathered_values, path_of_rank_0
 from mpitrain.errors import UsageError
 from mpitrain.nn.notes import notes_on
 from mpitrain.nn.omitted_weights import checksum_of
+from mpitrain.training.batches.held_out import split_of, with_earlier
 from mpitrain.training.batches.same_data import fingerprint, site_of
 from mpitrain.training.description.changes import Change, StoredRun, stored
-from mpitrain.training.description.options import Options
-from mpitrain.training.loop.callbacks import Callback
-from mpitrain.training.loop.display import terminal
-from mpitrain.training.loop.joined.admission import another_run, read_as_in_run, refuse_differences
+from mpitrain.training.description.options import Options, every
+from mpitrain.training.loop.callbacks import Callback, KeepBest
+from mpitrain.training.loop.joined.admission import another_run, best_by, read_as_in_run, refuse_differences
 from mpitrain.training.loop.joined.ledger import Ledger, Report, Rules
 from mpitrain.training.loop.joined.member import Member
+from mpitrain.training.loop.joined.member_loop import MemberLoop, arrays_of
 from mpitrain.training.loop.joined.same_program import difference_from, readings_of
-from mpitrain.training.loop.joined.worker import TrainerWorker, arrays_of
-from mpitrain.training.loop.results import final_mean
+from mpitrain.training.loop.joined.units import Ranges, other_unit, ranges_of
 from mpitrain.training.loop.signals import Signals
-from mpitrain.training.loop.summary import show, summarise
+from mpitrain.training.loop.start import OpenFolder
+from mpitrain.training.loop.steps import Periods
 from mpitrain.training.store.checkpoint import FROZEN, Origin, Weights, read, write_weights
 from mpitrain.training.store.experiment import Experiment, options_of_program, plain_settings
 from mpitrain.training.store.rounds import JOINED, Result, Rounds
 from mpitrain.training.store.run_folder import RunFolder, write_whole
-from mpitrain.training.store.summary_file import merge_summaries, summary_json
+from mpitrain.training.store.summary_file import merge_summaries, summary_json, without_added
 from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.world import World
 
@@ -63,6 +66,7 @@ class Known(NamedTuple):
     form: Form | None
     ledger: Ledger
     program: Mapping[str, Any] | None
+    ranges: Ranges
 
 
 class Joining:
@@ -73,8 +77,10 @@ class Joining:
 
     options: Options | None = None
 
-    def __init__(self, world: World, path: str | Path, rule: Mapping[str, Any]):
-        self.world, self._rule = world, rule
+    def __init__(self, world: World, path: str | Path, rule: Mapping[str, Any], callbacks: Sequence[Callback] = ()):
+        self.world = world
+        self._rule = rule
+        self._callbacks = callbacks
         self.rounds = agreed(world, partial(Rounds, path_of_rank_0(world, path)))
         self.path = self.rounds.run.path
         self.name = from_rank_0(world, _new_name)
@@ -87,14 +93,15 @@ class Joining:
             self._base = base = self.rounds.newest_result(has_begun)
             if base is None:
                 return None
-            form, program = base.origin.samples, base.notes.get("program")
-            return [base.origin.description, base.schema.decode(), form and form._asdict(), base.ledger, program]
+            form = base.origin.samples
+            notes = base.notes.get("program"), base.notes.get("ranges", {})
+            return [base.origin.description, base.schema.decode(), form and form._asdict(), base.ledger, *notes]
 
         if (found := from_rank_0(self.world, read_newest)) is None:
             return None
-        description, schema, form, ledger, program = found
+        description, schema, form, ledger, *notes = found
         form = form and Form(**with_tuples(form))
-        return Known(description, Schema.from_json(schema) if schema else None, form, Ledger.of(ledger), program)
+        return Known(description, Schema.from_json(schema) if schema else None, form, Ledger.of(ledger), *notes)
 
     def open(
         self, trainer: BaseTrainer, settings: Any = None, write_others: Callable[[RunFolder], None] = lambda _: None
@@ -105,7 +112,8 @@ class Joining:
         from_rank_0(self.world, self.rounds.make_folder)
         if (known := self.look()) is None:
             rules = self._rules(trainer)
-            about, arrays = self._about(trainer, rules), arrays_of(trainer)
+            about = self._about(trainer, rules)
+            arrays = arrays_of(trainer)
             notes = {"program": readings_of(trainer)} if self.options is None else {}
             from_rank_0(self.world, lambda: self._found(trainer, rules, about, arrays, notes, settings, write_others))
             known = self.look(has_begun=True)
@@ -113,7 +121,9 @@ class Joining:
         return known
 
     def _rules(self, trainer: BaseTrainer) -> Rules:
-        options, frozen = trainer.options, (piece.array for _, piece in trainer.replica.frozen.pieces())
+        options = trainer.options
+        frozen = (piece.array for _, piece in trainer.replica.frozen.pieces())
+        metric, sign = agreed(self.world, lambda: best_by(trainer.task, self._callbacks))
         return Rules(
             **self._rule,
             epochs=options.epochs or 1,
@@ -122,13 +132,18 @@ class Joining:
             by_samples=options.replica_weights != "equal",
             frozen=from_rank_0(self.world, lambda: f"{checksum_of(frozen)[0]:x}"),
             sites_by_inputs=True,
+            metric=metric,
+            sign=sign,
         )
 
     def _about(self, trainer: BaseTrainer, rules: Rules) -> Report:
         checksum = site_of if rules.sites_by_inputs else partial(fingerprint, shown=trainer.shown)
         data = from_rank_0(self.world, lambda: checksum(trainer.samples, options=trainer.options))
         sizes = int(trainer.samples.count), trainer.global_batch
-        return Report(data, *sizes, str(trainer.seed), held_out=trainer.held_out_count, ranks=self.world.size)
+        length = getattr(trainer.options, rules.length_option) or 1
+        return Report(
+            data, *sizes, str(trainer.seed), held_out=trainer.held_out_count, ranks=self.world.size, length=length
+        )
 
     def _found(
         self,
@@ -150,7 +165,9 @@ class Joining:
         schema = b"" if (own := schema_in(trainer.samples)) is None else own.to_json().encode()
         experiment = Experiment(type(trainer.model).__name__, ledger.steps, settings=plain_settings(settings or {}))
         experiment.options = {} if self.options else options_of_program(description) | dict(self._rule)
-        notes = notes | {"inputs": notes_on(trainer.model).input_shapes}
+        split = _split_of_site(trainer, about, with_earlier(trainer.main_learner.split_at_start))
+        ranges = ranges_of(trainer.samples, trainer.options)
+        notes = notes | {"inputs": notes_on(trainer.model).input_shapes, "split": split, "ranges": ranges}
         frozen = {f"{FROZEN}/{name}": one.array.reshape(one.shape) for name, one in trainer.replica.frozen.pieces()}
 
         def write_all(run: RunFolder) -> None:
@@ -161,8 +178,11 @@ class Joining:
 
     def admit(self, trainer: BaseTrainer, known: Known) -> None:
         """Raise `UsageError` unless the trainer is one of the run. Give a program's samples the run's normalisation."""
-        own = stored(trainer.description, self.options), self._rules(trainer)
-        agreed(self.world, lambda: refuse_differences(self.path, known.description, known.ledger.rules, *own))
+        rules = self._rules(trainer)
+        if not any(isinstance(one, KeepBest) for one in self._callbacks):
+            rules = rules._replace(metric=known.ledger.rules.metric, sign=known.ledger.rules.sign)
+        own = stored(trainer.description, self.options)
+        agreed(self.world, lambda: refuse_differences(self.path, known.description, own, known.ledger.rules, rules))
         if self._about(trainer, known.ledger.rules).data != next(iter(known.ledger.sizes)):
             self._admit_other_data(trainer, known)
         if known.program and known.ledger.run != self.name and (found := difference_from(known.program, trainer)):
@@ -180,59 +200,57 @@ class Joining:
             samples = agreed(self.world, lambda: read_as_in_run(trainer, shapes, known.schema, known.form))
             if samples is not trainer.samples:
                 trainer.use(samples)
+        if found := from_rank_0(
+            self.world, lambda: other_unit(known.ranges, ranges_of(trainer.samples, trainer.options))
+        ):
+            raise UsageError(
+                f"{trainer.batches.name}: {found}, as at the site that has begun {self.path}; convert it to that unit",
+                agreed=True,
+            )
 
-    def train(
-        self,
-        trainer: BaseTrainer,
-        callbacks: Sequence[Callback],
-        signals: Signals,
-        eval_every: int | None,
-        progress: str,
-    ) -> dict[str, Any] | None:
-        """Take part until the run ends or this member leaves. Return its summary; None if a signal has ended it."""
-        world, began, whole = self.world, time.monotonic(), os.path.abspath(self.path)
+    def train(self, trainer: BaseTrainer, signals: Signals, options: Options) -> dict[str, Any] | None:
+        """Take part until the run ends or this member leaves. Return its summary; None if a signal has ended it.
+
+        `options` say how often to evaluate, how many results to keep, and how to show the progress.
+        """
+        world = self.world
+        folder = OpenFolder(self.rounds.run, None, world.now(), self.options)
         known = self.look(has_begun=True)
         assert known is not None
-        worker = TrainerWorker(trainer, self.rounds.run, callbacks, signals, known.ledger)
         about = self._about(trainer, known.ledger.rules)
-        member = Member(world, self.rounds, self.name, about, worker, self._base, eval_every)
-        signals.note(world, "opened", whole, known.ledger.step)
-        if world.rank == 0:
-            logger.info("%s: %s", self.path, _greeting(self.name, known.ledger))
-        worker.call("on_start")
-        with worker.training(progress):
-            with signals.seen_to():
-                has_ended = member.take_part()
-            seconds, ledger = time.monotonic() - began, member.ledger
-            if ending := signals.note(world, "left", whole, ledger.step, whole if has_ended else ""):
-                signals.ending = ending
-            if ending and not has_ended:
-                if world.rank == 0:
-                    signals.answer(f"mpitrain: has left {self.path} at step {ledger.step}; {named('join')} goes on")
-                return None
-            if not (has_ended and member.has_evaluated_last):
-                worker.evaluate(ledger)
-        worker._hooks.agree()
-        worker.call("on_end")
-        summary = summarise(trainer, worker.shares, worker.train_loss, worker.held_out, seconds)
-        in_steps = sum(worker.shares.step_seconds)
-        summary |= {"training_seconds": in_steps, "resumed_at": 0, "stalls": []}
-        summary["final_train_loss"] = final_mean(worker.steps)
-        summary |= {"member": {"name": self.name, "rounds": member.counted, "share_in_steps": in_steps / seconds}}
-        summary |= {} if worker.stopped is None else {"stopped": worker.stopped}
-        if has_ended:
-            from_rank_0(self.world, lambda: self._write_end(trainer, member, summary, worker.summary))
-        if world.rank == 0 and progress != "none":
-            show(terminal(progress), summary, str(self.path), trainer.task)
-        return merge_summaries(summary, worker.summary) | {"folder": str(self.path)}
+        about = replace(about, keep=options.keep, split=from_rank_0(world, lambda: _split_of_site(trainer, about)))
+        make_member = partial(
+            Member, world, self.rounds, self.name, about, base=self._base, eval_every=options.eval_every
+        )
+        callbacks = [one for one in self._callbacks if not isinstance(one, KeepBest)]
+        schedule = trainer.batches.last, trainer.batches.steps
+        try:
+            loop = MemberLoop(trainer, folder, callbacks, make_member)
+            member = loop.member
+            signals.note(world, "opened", os.path.abspath(self.path), member.ledger.step)
+            if world.rank == 0:
+                logger.info("%s: %s", self.path, _greeting(self.name, member.ledger))
+            summary = loop.run_to_end(signals, Periods(None, every("10m")), options.keep, options.progress, False)
+        finally:
+            trainer.batches.end_at(*schedule)
+        has_ended = summary is not None and member.ledger.has_ended
+        if summary is not None and has_ended:
+            from_rank_0(world, lambda: self._write_end(trainer, member, without_added(summary), loop.summary))
+        signals.ending = folder.note_left(
+            world, signals, member.ledger.step + member.has_given, {} if has_ended else None
+        )
+        return summary and summary | {"folder": str(self.path)}
 
     def _write_end(
         self, trainer: BaseTrainer, member: Member, own: Mapping[str, Any], added: Mapping[str, Any]
     ) -> None:
         """Write the weights and the summary of the ended run, unless another member has. On rank 0."""
-        rounds, ledger, score = self.rounds, member.ledger, trainer.task.score
+        rounds = self.rounds
+        ledger = member.ledger
+        score = trainer.task.score
+        number = member.base.number
         summary = {name: value for name, value in own.items() if name not in ("member", "stopped")}
-        summary |= {"steps": ledger.step, "epochs": ledger.samples / ledger.pool, "exchanges": member.base.number - 1}
+        summary |= {"steps": ledger.step, "epochs": ledger.samples / ledger.pool, "exchanges": number - 1}
         summary |= {"total_seconds": ledger.seconds, "samples_per_second": ledger.samples / ledger.seconds}
         if len(ledger.sizes) > 1 and score.key in ledger.scores:  # this member has seen only its own data
             scores = dict(ledger.scores)
@@ -241,12 +259,17 @@ class Joining:
             for key in ("own_score", "worst_own_score"):
                 summary |= {key: scores[score.key], f"shown_{key}": score.shown(scores[score.key])}
             summary["shown_score"] = score.shown(scores[score.key])
-        rounds.log(ledger.offset, ledger.lines)
-        last = rounds.run.checkpoints / str(member.base.number)
-        rounds.publish(rounds.run.weights, lambda path: write_weights(path, Weights(read(last))))
-        rounds.publish(
-            rounds.run.summary, lambda path: write_whole(path, summary_json(merge_summaries(summary, added)))
-        )
+        rounds.announce(member.base)
+        last = rounds.run.checkpoints / str(number)
+        rounds.publish(number, rounds.run.weights, lambda path: write_weights(path, Weights(read(last))))
+        content = summary_json(merge_summaries(summary, added))
+        rounds.publish(number, rounds.run.summary, lambda path: write_whole(path, content))
+
+
+def _split_of_site(trainer: BaseTrainer, about: Report, earlier: Sequence[Mapping[str, Any]] = ()) -> dict[str, Any]:
+    """Return the `split_of` a member's samples, with the name of its site; nothing if they have no checksums."""
+    split = split_of(trainer.samples, earlier)
+    return split and split | {"site": about.data}
 
 
 def with_tuples(values: Mapping[str, Any]) -> dict[str, Any]:

@@ -2,6 +2,7 @@
 
 import inspect
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -10,8 +11,10 @@ from mpitrain.base.messages.spelling import named, spelled, worded
 from mpitrain.data.samples.schema import Schema
 from mpitrain.errors import UsageError
 from mpitrain.launch.attempt import current_attempt
+from mpitrain.models.task import Task
 from mpitrain.parallel.strategies.catalogue import STRATEGIES
 from mpitrain.parallel.strategies.maker import Maker
+from mpitrain.training.batches.held_out import holds_out_trained
 from mpitrain.training.description.changes import Change, StoredRun, changes
 from mpitrain.training.description.fields import declarations
 from mpitrain.training.description.options import DataOptions, Options
@@ -37,7 +40,6 @@ NOT_WITH_JOIN = (
     "weights",
     "tensorboard",
     "profile",
-    "keep",
     "save_every",
     "patience",
 )
@@ -87,15 +89,40 @@ def check_program(trainer: BaseTrainer, callbacks: Sequence[Callback]) -> None:
     if run.own_step or run.stream:
         found = "a StepTrainer" if run.own_step else "a Stream"
         raise UsageError(f"join=: expected a Trainer with samples that can be counted, found {found}")
-    if any(isinstance(one, KeepBest) for one in callbacks):
-        raise UsageError("KeepBest: expected none with join=, since each member has its own results; omit it")
+    if any(isinstance(one, KeepBest) and type(one) is not KeepBest for one in callbacks):
+        raise UsageError(
+            "KeepBest: expected no subclass of it with join=, since members choose the best weights together"
+        )
 
 
-def refuse_differences(path: Path, theirs: StoredRun, rules: Rules, own: StoredRun, own_rules: Rules) -> None:
-    """Raise `UsageError` for the first thing in which this job differs from the run in `path`."""
-    found = [*changes(_common(theirs), _common(own)), *_rule_changes(rules, own_rules)]
-    if found:
-        raise another_run(path, found[0])
+def best_by(task: Task, callbacks: Sequence[Callback]) -> tuple[str, int]:
+    """Return the held-out result that chooses the best weights, and 1 if higher is better, else -1.
+
+    That is the result which `KeepBest` names; without one, the task's score.
+    """
+    own = task.judged_by.key if task.higher_is_better(task.judged_by.key) is not None else "loss"
+    keeper = next((one for one in callbacks if isinstance(one, KeepBest)), KeepBest(own))
+    is_higher = task.higher_is_better(keeper.metric) if keeper.mode is None else keeper.mode == "max"
+    names = dict.fromkeys(("loss", task.score.key, *(one.name for one in task.metrics)))
+    if is_higher is None or keeper.metric not in names:
+        raise UsageError(f"KeepBest({keeper.metric!r}): expected one of {', '.join(names)} with join=, and its mode")
+    return keeper.metric, 1 if is_higher else -1
+
+
+def refuse_trained_rows(trainer: BaseTrainer, path: Path, splits: Sequence[Mapping[str, Any]]) -> None:
+    """Raise `UsageError` if a member holds out samples that the run in `path` has trained on. Collective."""
+    if holds_out_trained(trainer.world, trainer.samples, splits):
+        raise UsageError(
+            f"{trainer.batches.name}: {path} has trained on many samples that this job holds out, expected none; keep "
+            f"the data in their old order, with new samples at the end, and give no sample to two sites",
+            agreed=True,
+        )
+
+
+def refuse_differences(path: Path, theirs: StoredRun, own: StoredRun, *rules: Rules) -> None:
+    """Raise `UsageError` for the first thing in which a job differs from the run in `path`; also by both `rules`."""
+    for change in chain(changes(_common(theirs), _common(own)), _rule_changes(*rules) if rules else ()):
+        raise another_run(path, change)
 
 
 def another_run(path: Path, change: Change) -> UsageError:
@@ -116,9 +143,10 @@ def _rule_changes(theirs: Rules, own: Rules) -> Iterator[Change]:
     for name in RULE:
         if getattr(theirs, name) != getattr(own, name):
             yield Change.of(f"{name}={getattr(one, name)} in the strategy" for one in both)
-    lengths = [("schedule_steps", one.schedule_steps) if one.schedule_steps else ("epochs", one.epochs) for one in both]
-    if lengths[0] != lengths[1]:
-        yield Change.of(spelled(*one) for one in lengths)
+    if theirs.length_option != own.length_option:  # of two lengths, the longer one counts
+        yield Change.of(spelled(one.length_option, getattr(one, one.length_option)) for one in both)
+    if (theirs.metric, theirs.sign) != (own.metric, own.sign):
+        yield Change.of(f"the {'highest' if one.sign > 0 else 'lowest'} {one.metric} as the best" for one in both)
     if theirs.by_samples != own.by_samples:
         yield Change.of(spelled("replica_weights", "samples" if one.by_samples else "equal") for one in both)
     if theirs.frozen != own.frozen:

@@ -1,29 +1,21 @@
-"""What closing a round computes: the weight of each change, the outer step, and the ledger of the next result.
+"""The plain values of a joined run: its rules, a member's report of a round, and the ledger of a result.
 
-Members with the same data count by the samples that they have trained on. Data sets count by their sizes, as in FedAvg.
-So the samples of a small data set bring the run less far: a round counts as many samples as would give one mean
-gradient the same variance (the effective sample size of Kish, Survey sampling, 1965).
+A *site* is a data set. Several members may have the same one.
 """
 
 import json
 import math
-import time
-from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from pathlib import Path
 from typing import Any, NamedTuple
 
-import numpy as np
+from mpitrain.training.upgrade.joined import without_paces
 
-from mpitrain.base.files import FAULTS
-from mpitrain.data.wording import counted
-from mpitrain.errors import UsageError
-from mpitrain.parallel.strategies.diloco import outer_step
-from mpitrain.training.store.checkpoint import LAYERS, STATISTICS, run_notes
-from mpitrain.training.store.rounds import Arrays, Result, open_change
+VALUES = "values/"
+"""The prefix of the trainable parameters among the arrays of a result."""
 
-VALUES, VELOCITY = "values/", "velocity/"
+MINORITY = 1 / 3
+"""Sites with less than this share of all samples cannot bring a run further alone than by their share."""
 
 
 class Rules(NamedTuple):
@@ -32,6 +24,7 @@ class Rules(NamedTuple):
     A round has at most `every` steps of a member. `epochs` are passes over the data of all; `schedule_steps`, unless it
     is 0, replaces them. The schedule counts steps of `batch` samples. `frozen` is a checksum of the frozen weights.
     With `sites_by_inputs`, data sets are known by `site_of`; in earlier runs, by their `fingerprint`.
+    The best weights are those with the highest `sign` times the held-out `metric`.
     """
 
     every: int
@@ -43,6 +36,13 @@ class Rules(NamedTuple):
     by_samples: bool = True
     frozen: str = ""
     sites_by_inputs: bool = False
+    metric: str = "loss"
+    sign: int = -1
+
+    @property
+    def length_option(self) -> str:
+        """The name of the field that has the length of the run."""
+        return "schedule_steps" if self.schedule_steps else "epochs"
 
 
 @dataclass(frozen=True)
@@ -57,12 +57,15 @@ class Report:
         steps: The steps that have made the change.
         samples: Their samples.
         wants: The number of batches that it asks for, from the common order of its data.
-        pace: The seconds that it needs for a step, and to write a change.
         means: The means of its steps, such as the loss, by their names in the metrics.
+        has_learnt: Whether the loss of its last steps is at most that of its first one.
         held_out: The number of samples on which it has evaluated the last result.
         scores: What that gave, by name.
         ranks: Its ranks.
         leaves: Whether this is its last round.
+        length: The epochs, or the steps of the schedule, that it was given.
+        keep: The number of results that it wants to be kept.
+        split: Checksums of its samples, unless the run has those of its site; see batches/held_out.py.
     """
 
     data: str
@@ -72,12 +75,15 @@ class Report:
     steps: int = 0
     samples: int = 0
     wants: int = 0
-    pace: float = 0.0
     means: Mapping[str, float] = field(default_factory=dict)
+    has_learnt: bool = False
     held_out: int = 0
     scores: Mapping[str, float] = field(default_factory=dict)
     ranks: int = 1
     leaves: bool = False
+    length: int = 0
+    keep: int = 0
+    split: Mapping[str, Any] = field(default_factory=dict)
 
     @property
     def order(self) -> str:
@@ -98,12 +104,17 @@ class Ledger:
         sharing: The samples of the latest round, over those of its busiest member.
         cursors: For each `Report.order`, the first batch that no member has got.
         tickets: The first and the end of the batches that a member gets now. It has all whose changes have counted.
-        expected: For each member that is to come to the next round, its pace and its steps so far.
+        presence: The share of all samples that the sites of the latest round have.
+        members: The steps so far of each member that is to come to the next round.
+        usual: The largest typical change of any round so far; see `closing.too_large`.
         left_out: Why the change of a member has not counted.
         evaluates: If members evaluate this result, the kind of its line in the metrics; else "".
         has_ended: Whether it is the last one.
         trained: The training loss summed over the samples since the last evaluation, those samples, and their seconds.
         scores: The latest evaluation, pooled over the data sets; with the number of samples as "held_out".
+        best: The metric, value, loss, step and epoch of the best weights, and the "sites" that have scored them.
+        scored_by: All sites that have ever scored a result.
+        keep: The number of results that stay: the most that any member has asked for.
         oldest: The oldest round that may still have files.
         offset: The bytes of the metrics before the `lines` of this round.
     """
@@ -116,12 +127,17 @@ class Ledger:
     sharing: float = 1.0
     cursors: Mapping[str, int] = field(default_factory=dict)
     tickets: Mapping[str, tuple[int, int]] = field(default_factory=dict)
-    expected: Mapping[str, tuple[float, int]] = field(default_factory=dict)
+    presence: float = 1.0
+    members: Mapping[str, int] = field(default_factory=dict)
+    usual: float = 0.0
     left_out: Mapping[str, str] = field(default_factory=dict)
     evaluates: str = ""
     has_ended: bool = False
     trained: tuple[float, int, float] = 0.0, 0, 0.0
     scores: Mapping[str, float] = field(default_factory=dict)
+    best: Mapping[str, Any] = field(default_factory=dict)
+    scored_by: Sequence[str] = ()
+    keep: int = 0
     oldest: int = 0
     offset: int = 0
     lines: str = ""
@@ -129,11 +145,18 @@ class Ledger:
     @classmethod
     def of(cls, stored: Mapping[str, Any]) -> "Ledger":
         """Return the ledger of which `stored` has made these plain values."""
-        return cls(**{**stored, "rules": Rules(**stored["rules"])})
+        return cls(**{**without_paces(stored), "rules": Rules(**stored["rules"])})
 
     def stored(self) -> dict[str, Any]:
         """Return the ledger in plain values."""
         return {**vars(self), "rules": self.rules._asdict()}
+
+    def lengthened(self, length: int) -> "Ledger":
+        """Return the ledger of a run of so many epochs, or steps of the schedule, if that is longer than this one."""
+        if length <= getattr(self.rules, self.rules.length_option):
+            return self
+        longer: dict[str, Any] = {self.rules.length_option: length}
+        return replace(self, rules=self.rules._replace(**longer), has_ended=False)
 
     @property
     def pool(self) -> int:
@@ -170,171 +193,3 @@ class Ledger:
     def line(self, kind: str, **values: Any) -> str:
         """Return a line of the metrics at this point of the run."""
         return json.dumps({"kind": kind, "step": self.step, "epoch": self.epoch(kind == "epoch"), **values}) + "\n"
-
-
-def weights_of(reports: Mapping[str, Report], by_samples: bool = True) -> dict[str, float]:
-    """Return the weight of each member's change. Without `by_samples`, all data sets count equally."""
-    trained = {name: one for name, one in reports.items() if one.samples}
-    of_data = Counter[str]()
-    for one in trained.values():
-        of_data[one.data] += one.samples
-    raw = {name: (one.size if by_samples else 1) * one.samples / of_data[one.data] for name, one in trained.items()}
-    return {name: one / sum(raw.values()) for name, one in raw.items()}
-
-
-def effective_samples(reports: Mapping[str, Report], weights: Mapping[str, float]) -> int:
-    """Return how many samples a round counts as. With one data set, these are all that members have trained on."""
-    return round(1 / sum(weight**2 / reports[name].samples for name, weight in weights.items())) if weights else 0
-
-
-def _report_in(change: Arrays, base: Arrays) -> Report:
-    """Return the report of a change. Raise `ValueError` unless all its numbers are finite and fit the `base`."""
-    report = Report(**run_notes(change["run"]))
-    counts = report.size - 1, report.batch - 1, report.steps, report.samples, report.wants, report.held_out
-    if not all(type(one) is int and one >= 0 for one in counts) or (report.samples and not report.steps):
-        raise ValueError("its counts are wrong")
-    if not all(map(math.isfinite, (report.pace, *report.means.values(), *report.scores.values()))):
-        raise ValueError("its results are not finite")
-    if not report.samples:
-        return report
-    for key in _averaged(base):
-        if (array := change[key]).shape != base[key].shape:
-            raise ValueError(f"{key} has another shape")
-        if key.startswith(VALUES) and not np.isfinite(array).all():
-            raise ValueError(f"{key.removeprefix(VALUES)} is not finite")
-        if (np.isfinite(base[key]) & ~np.isfinite(array)).any():
-            raise ValueError(f"{key} is not finite")
-    return report
-
-
-def _averaged(arrays: Iterable[str]) -> list[str]:
-    return [key for key in arrays if key.startswith((VALUES, f"{STATISTICS}/"))]
-
-
-def next_result(
-    base: Result, velocity: Arrays, oldest: int, files: Mapping[str, Path], seconds: float, eval_every: int | None
-) -> tuple[Result, Arrays]:
-    """Return the result that follows `base`, and its velocity.
-
-    Args:
-        base: The result from which the round has started.
-        velocity: Its velocity; empty at first.
-        oldest: The oldest round that is not deleted.
-        files: The change of each member.
-        seconds: The time of the round.
-        eval_every: Members evaluate once in so many steps of the schedule; if None, after each epoch.
-    """
-    before = Ledger.of(base.ledger)
-    changes, reports, left_out = dict[str, Arrays](), dict[str, Report](), dict[str, str]()
-    for name, path in files.items():
-        try:
-            changes[name] = open_change(path)
-            reports[name] = _report_in(changes[name], base.arrays)
-        except (UsageError, OSError, KeyError, TypeError, AttributeError):
-            left_out[name] = "its file is damaged, or cannot be read"
-        except FAULTS as error:
-            left_out[name] = str(error)
-    weights = weights_of(reports, before.rules.by_samples)
-    arrays, velocity = _moved(base.arrays, velocity, changes, weights, before.rules)
-    ledger = _following(before, reports, weights, seconds, eval_every)
-    lines = [*_evaluation(before, ledger), *_events(before, ledger, reports, left_out)]
-    if weights:
-        heaviest = reports[max(weights, key=weights.__getitem__)]
-        means = {
-            key: sum(weight * reports[name].means.get(key, value) for name, weight in weights.items())
-            for key, value in heaviest.means.items()
-        }
-        counts = {"samples": ledger.samples - before.samples, "seconds": seconds, "members": len(weights)}
-        lines.append(ledger.line("step", **means | counts))
-    offset = before.offset + len(before.lines)
-    ledger = replace(ledger, left_out=left_out, oldest=oldest, offset=offset, lines="".join(lines))
-    origin = base.origin._replace(step=ledger.step)
-    return base._replace(number=base.number + 1, origin=origin, arrays=arrays, ledger=ledger.stored()), velocity
-
-
-def _moved(
-    base: Arrays, velocity: Arrays, changes: Mapping[str, Arrays], weights: Mapping[str, float], rules: Rules
-) -> tuple[Arrays, Arrays]:
-    """Return the arrays and the velocity after the outer step. Attributes of layers are the heaviest member's."""
-    if not weights:
-        return base, velocity
-    means = {key: np.zeros_like(base[key]) for key in _averaged(base)}
-    for name, weight in weights.items():
-        for key, mean in means.items():
-            mean += weight * changes[name][key]
-    heaviest, velocities = changes[max(weights, key=weights.__getitem__)], {}
-    for key in (key for key in means if key.startswith(VALUES)):
-        start, place = base[key].copy(), VELOCITY + key.removeprefix(VALUES)
-        own = velocities[place] = velocity[place] if velocity else np.zeros_like(start)
-        outer_step(start.reshape(-1), own.reshape(-1), means[key].reshape(-1), rules.outer_lr, rules.momentum)
-        means[key] = start
-    attributes = {key: heaviest[key] for key in heaviest if key.startswith(f"{LAYERS}/")}
-    return means | attributes, velocities if rules.momentum else {}
-
-
-def _following(
-    before: Ledger, reports: Mapping[str, Report], weights: Mapping[str, float], seconds: float, eval_every: int | None
-) -> Ledger:
-    """Return the ledger after a round with these `reports`, but for its lines."""
-    cursors, tickets = dict(before.cursors), {}
-    for name, one in reports.items():
-        first = cursors.get(one.order, 0)
-        tickets[name], cursors[one.order] = (first, first + one.wants), first + one.wants
-    samples = effective_samples(reports, weights)
-    loss = samples * sum(weight * reports[name].means.get("loss", 0.0) for name, weight in weights.items())
-    so_far = (0.0, 0, 0.0) if before.evaluates else before.trained
-    has_ended = before.samples >= before.total  # the round has only evaluated
-    after = replace(
-        before,
-        sizes=before.sizes if has_ended else {**before.sizes, **{one.data: one.size for one in reports.values()}},
-        samples=before.samples + samples,
-        seconds=before.seconds + (seconds if samples else 0.0),
-        sharing=samples / max(one.samples for one in reports.values()) if samples else before.sharing,
-        cursors=cursors,
-        tickets=tickets,
-        expected={
-            name: (one.pace, before.expected.get(name, (0.0, 0))[1] + one.steps)
-            for name, one in reports.items()
-            if not (one.leaves or has_ended)
-        },
-        has_ended=has_ended,
-        trained=(so_far[0] + loss, so_far[1] + samples, so_far[2] + seconds),
-        scores=_pooled(reports) if before.evaluates else before.scores,
-    )
-    period = eval_every or math.ceil(after.pool / after.rules.batch)
-    is_due = after.step // period > after.step_at(before.samples) // period or after.samples >= after.total
-    kind = "epoch" if eval_every is None or after.samples >= after.total else "evaluation"
-    return replace(after, evaluates=kind if is_due and not has_ended else "")
-
-
-def _pooled(reports: Mapping[str, Report]) -> dict[str, float]:
-    """Return the mean of the data sets' scores, by their held-out samples."""
-    of_data = {one.data: one for one in reports.values() if one.scores}.values()
-    if not (count := sum(one.held_out for one in of_data)):
-        return {}
-    names = [name for name in next(iter(of_data)).scores if all(name in one.scores for one in of_data)]
-    means = {name: sum(one.held_out / count * one.scores[name] for one in of_data) for name in names}
-    return means | {"held_out": count}
-
-
-def _evaluation(before: Ledger, after: Ledger) -> Iterator[str]:
-    """Yield the line of the evaluation that members have made at the start of a round, if any."""
-    if before.evaluates:
-        loss, samples, seconds = before.trained
-        scores = {f"test_{name}": value for name, value in after.scores.items() if name != "held_out"}
-        trained = {"train_loss": loss / (samples or 1), **scores, "samples_per_second": samples / (seconds or 1)}
-        yield before.line(before.evaluates, **trained, seconds=before.seconds)
-
-
-def _events(before: Ledger, after: Ledger, reports: Mapping[str, Report], left_out: Mapping[str, str]) -> Iterator[str]:
-    """Yield a line for each member that has come or gone in a round."""
-    events = [f"{name} is left out: {why}" for name, why in left_out.items()]
-    for name, one in reports.items():
-        if name not in before.expected and (one.steps or not one.leaves):
-            events.append(f"{name} joins, with {counted(one.ranks, 'rank')} and {counted(one.size, 'sample')}")
-    for name in sorted({*before.expected, *reports} - {*after.expected, *left_out}):
-        steps = before.expected.get(name, (0.0, 0))[1] + (reports[name].steps if name in reports else 0)
-        if steps:
-            events.append(f"{name} {'leaves' if name in reports else 'is missing'} after {counted(steps, 'step')}")
-    for event in events:
-        yield before.line("member", event=event, time=time.time())

@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.base.array import namespace, to_host
+from mpitrain.base.array import namespace
 from mpitrain.engines.agreement import text_of
 from mpitrain.nn.container import has_custom_code
 from mpitrain.ops.changes import checksum
@@ -25,27 +25,36 @@ DIFFERENCES = {
     "outputs": "a model that computes other outputs",
     "training": "a model that computes other outputs or terms in training",
     "loss": "a task that gives other losses or scores",
+    "rates": "a function as lr that gives other rates",
+    "optimiser": "an optimiser that takes other steps",
 }
+
+OF_THE_MODEL = ("outputs", "training")
+"""The readings that depend on the attributes of custom layers, which steps or loaded weights may have changed."""
 
 
 def readings_of(trainer: BaseTrainer, founders: Mapping[str, Any] | None = None) -> dict[str, Any]:
     """Return what a program computes, in plain values; with the forms of the `founders` readings. Collective."""
-    learner, world = trainer.main_learner, trainer.world
+    learner = trainer.main_learner
+    world = trainer.world
+    steps = (founders or {}).get("steps", trainer.batches.steps)
     trial = Trial(learner)
     if founders is None:
         targets = None
         if learner.samples.test_count and "graph" not in trial.form:
-            targets = json.loads(text_of(world, json.dumps(form_of_packed(trial._first_held_out.targets))))
+            targets = json.loads(text_of(world, json.dumps(form_of_packed(trial.first_held_out.targets))))
     else:
-        trial.form, targets = founders["inputs"], founders["targets"]
+        trial.form = founders["inputs"]
+        targets = founders["targets"]
     with _seeded_weights(learner):
-        found = {"loss": trial.loss(targets)}
+        found = {"loss": trial.loss(targets), "rates": trial.rates(steps), "optimiser": trial.optimiser()}
         if has_custom_code(learner.model):
             found |= {"outputs": trial.outputs(), "training": trial.training()}
-    state = [to_host(learner.replica.buffers), *learner.attribute_weights().values()]
+    state = learner.attribute_weights().values()
     return {
         "inputs": trial.form,
         "targets": targets,
+        "steps": steps,
         "state": text_of(world, f"{trainer.done} {checksum(map(np.ascontiguousarray, state))}"),
         **{kind: first_reading(world, one) for kind, one in found.items()},
     }
@@ -54,19 +63,22 @@ def readings_of(trainer: BaseTrainer, founders: Mapping[str, Any] | None = None)
 def difference_from(founders: Mapping[str, Any], trainer: BaseTrainer) -> str:
     """Return in which way a program computes something else than by the `founders` readings, or "". Collective."""
     own = readings_of(trainer, founders)
-    kinds = DIFFERENCES if own["state"] == founders["state"] else ()  # steps or loaded weights may have changed it
+    kinds = [kind for kind in DIFFERENCES if kind not in OF_THE_MODEL or own["state"] == founders["state"]]
     return next((DIFFERENCES[kind] for kind in kinds if is_same(founders.get(kind), own.get(kind)) is False), "")
 
 
 @contextmanager
 def _seeded_weights(learner: BoundLearner) -> Iterator[None]:
-    """Give a model the same trainable weights in every job, for a `with` block."""
+    """Give a model the same trainable weights and running statistics in every job, for a `with` block."""
     values = learner.strategy.values
-    before, numbers = np.array(to_host(values)), np.random.RandomState(0).uniform(-1, 1, PERIOD).astype(np.float32)
+    buffers = learner.replica.buffers
+    before = values.copy(), buffers.copy()
+    buffers[...] = 1
+    numbers = np.random.RandomState(0).uniform(-1, 1, PERIOD).astype(np.float32)
     for view in learner.partition.layout.named(values).values():
         scale = 1 / math.sqrt(math.prod(view.shape[:-1]) or 1)  # so that deep models stay finite
         view[...] = namespace(values).asarray(np.resize((scale * numbers).astype(view.dtype), view.shape))
     try:
         yield
     finally:
-        values[...] = namespace(values).asarray(before)
+        values[...], buffers[...] = before

@@ -3,7 +3,8 @@
 import numpy as np
 import pytest
 
-from mpitrain.training.loop.joined.ledger import Ledger, Report, Rules, effective_samples, next_result, weights_of
+from mpitrain.training.loop.joined.closing import effective_samples, next_result, weights_of
+from mpitrain.training.loop.joined.ledger import Ledger, Report, Rules
 from mpitrain.training.store.checkpoint import Origin
 from mpitrain.training.store.rounds import JOINED, Result, Rounds
 
@@ -26,8 +27,10 @@ def close(rounds, changes, spoil=lambda files: None):
     base = rounds.result(rounds.newest())
     for name, (change, notes) in changes.items():
         rounds.give(base.number, name, {"values/w": np.float32(change)}, vars(notes))
-    spoil(files := rounds.presence(base.number).changes)
-    rounds.close_round(base, "closer", lambda velocity, oldest: next_result(base, velocity, oldest, files, 1.0, None))
+    spoil(files := rounds.changes(base.number))
+    rounds.close_round(
+        base, "closer", lambda velocity, oldest: next_result(base, velocity, oldest, files, 1.0, None), None
+    )
     return rounds.result(base.number + 1)
 
 
@@ -66,6 +69,8 @@ def flip_a_bit(files):
     [
         ([1, np.nan, 1], lambda files: None, "w is not finite"),
         ([1, np.inf, 1], lambda files: None, "w is not finite"),
+        ([1, 1e4, 1], lambda files: None, "it is far larger than those accepted so far"),
+        ([1, 3e38, 3e38], lambda files: None, "it is far larger than those accepted so far"),
         ([1, 1], lambda files: None, "values/w has another shape"),
         ([1, 1, 1], flip_a_bit, "its file is damaged, or cannot be read"),
         ([1, 1, 1], lambda files: files["bad"].write_bytes(b""), "its file is damaged, or cannot be read"),
