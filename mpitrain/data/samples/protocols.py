@@ -163,6 +163,7 @@ def positions(indices: Indices, count: int) -> np.ndarray:
     """As int64 positions, each at least 0 and less than `count`; IndexError for others."""
     if isinstance(indices, slice):
         return np.arange(*indices.indices(count))
+    indices = np.asarray(indices)
     if len(indices) and not 0 <= indices.item(indices.argmin()) <= indices.item(indices.argmax()) < count:
         raise IndexError(f"samples {indices.min()} to {indices.max()} requested, expected 0 to {count - 1}")
     return indices.astype(np.int64, copy=False)
