@@ -2,18 +2,25 @@
 
 Every rank calls the same collective calls in the same order. Arrays are one-dimensional or are taken as if they were,
 contiguous, of any number of elements, none included. Collectives work in place where MPI allows it.
+
+`allreduce`, `bcast` and `gossip` also take a list, tuple or dict of arrays.
+See docs/guides/collectives-on-your-own-arrays.md.
 """
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from fractions import Fraction
-from functools import partial
+from functools import cached_property, partial
 from operator import index
-from typing import Any, NamedTuple, NoReturn
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
+from mpitrain.base.array import CONTAINERS
 from mpitrain.base.messages.python_guesses import WorldGuesses
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import GraphLike, gossip_named, round_of
+
+if TYPE_CHECKING:
+    from mpitrain.base.packing import Packer
 
 __all__ = ["Activity", "Envelope", "Event", "Operation", "Plan", "Window", "Work", "World"]
 
@@ -275,7 +282,8 @@ class World(WorldGuesses):
 
     `rank` is this rank's number, from 0, and `size` the number of ranks. `node` numbers the hosts; `node_rank` and
     `node_size` place this rank on its own host. With MPITRAIN_RANKS_PER_NODE=k, each k consecutive ranks count as a
-    host, so that you can try hierarchical code on one.
+    host, so that you can try hierarchical code on one. `is_guest` is True if `mpitrain.init(comm)` has made this
+    world, or the one from which it comes: then signals and the end of the job are the program's business.
 
         >>> with mpitrain.init("solo") as world:
         ...     print(world.rank, world.size, world.allreduce(np.ones(3), algorithm="ring"))
@@ -291,6 +299,7 @@ class World(WorldGuesses):
     engines: tuple[str, ...]  # that a plan may ask for, the best first
     crowded: bool  # more ranks than cores on some host; alike on all ranks
     tuning: Any  # by which `auto` chooses: a `tuning.Tuning`
+    is_guest = False
     _node_rank_in_job: int | None = None  # of a world that was split off: the `node_rank` in the first one
 
     # Collectives, in place where MPI allows it.
@@ -299,7 +308,7 @@ class World(WorldGuesses):
         """Combine the arrays of all ranks, element by element, and give every rank the result.
 
         Args:
-            buffer: this rank's array, contiguous. The result overwrites it.
+            buffer: this rank's array, contiguous; or a list, tuple or dict of any arrays. The result overwrites it.
             op: "sum", "prod", "min", "max", "mean" (of floats), an `Op`, or a function of (left, right) that need not
                 commute.
             algorithm: a name such as "ring" or "chain(segments=16)", "auto", "library" (MPI's own), or an `Algorithm`.
@@ -307,6 +316,8 @@ class World(WorldGuesses):
         Returns:
             `buffer`.
         """
+        if isinstance(buffer, CONTAINERS):
+            return self._packer.run(self._run, "allreduce", buffer, algorithm, op)
         return self._run("allreduce", buffer, algorithm, op)
 
     def start_allreduce(self, buffer: Array, op: Any = "sum", *, algorithm: AlgorithmLike = "auto") -> Work:
@@ -359,13 +370,15 @@ class World(WorldGuesses):
         """Copy the root's array to every rank.
 
         Args:
-            buffer: the data on the root, and the array to fill on other ranks.
+            buffer: the data on the root, and the array to fill on other ranks; or a list, tuple or dict of such arrays.
             root: the rank that has the data.
             algorithm: a name such as "ring" or "chain(segments=16)", "auto", "library" (MPI's own), or an `Algorithm`.
 
         Returns:
             `buffer`.
         """
+        if isinstance(buffer, CONTAINERS):
+            return self._packer.run(self._run, "bcast", buffer, algorithm, "sum", root)
         return self._run("bcast", buffer, algorithm, "sum", root)
 
     def start_bcast(self, buffer: Array, root: int = 0, *, algorithm: AlgorithmLike = "auto") -> Work:
@@ -641,7 +654,7 @@ class World(WorldGuesses):
         """Average this rank's array with those of a few neighbours. A rank waits only for these.
 
         Args:
-            buffer: this rank's array, contiguous. The result overwrites it.
+            buffer: this rank's array, contiguous; or a list, tuple or dict of any arrays. The result overwrites it.
             round: the round of the algorithm, from 0, which decides the neighbours. None: all its rounds in turn.
             algorithm: the graph: a name, a file, a graph of networkx, a matrix, a list of these, a function of the
                 round, or an `Algorithm`. See docs/guides/topologies.md.
@@ -649,6 +662,8 @@ class World(WorldGuesses):
         Returns:
             `buffer`.
         """
+        if isinstance(buffer, CONTAINERS):
+            return self._packer.run(self._run, "gossip", buffer, self._round_of(algorithm, round))
         return self._run("gossip", buffer, self._round_of(algorithm, round))
 
     def start_gossip(
@@ -723,6 +738,13 @@ class World(WorldGuesses):
         return self._bound(
             collective, buffer, algorithm, op, root, counts, received, received_counts, kept=True, engine=engine
         )
+
+    @cached_property
+    def _packer(self) -> "Packer":
+        """Return what makes this world's calls on lists, tuples and dicts of arrays."""
+        from mpitrain.base.packing import Packer
+
+        return Packer()
 
     def _run(self, collective: str, *arguments: Any) -> Any:
         """Bind and run once; the arguments are those of `_bound`, by position."""

@@ -10,6 +10,9 @@ import numpy as np
 Array = Any
 """An array of NumPy, CuPy or the emulated device: they share no type that a checker could know."""
 
+CONTAINERS = (list, tuple, dict)
+"""What may hold several arrays for one call of a world."""
+
 # Device types of the DLPack standard whose memory the host can address.
 DLPACK_HOST = (1, 3)  # kDLCPU, kDLCUDAHost
 

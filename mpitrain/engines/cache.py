@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.base import native
+from mpitrain.base.array import CONTAINERS
 from mpitrain.engines.buffers import address
 from mpitrain.engines.formulas import Formulas, NoFormula, Solution, SymbolicArray, pack
 from mpitrain.engines.progress import Progress
@@ -207,6 +208,12 @@ def _again(routine: Any, outcome: Outcome, fields: tuple[Any, ...]) -> Again:
     return routine.solved(solution).again(solution.of(outcome))
 
 
+def is_on_container(arguments: Sequence[Any], named: Mapping[str, Any]) -> bool:
+    """Return True for a world's allreduce or bcast of a list, tuple or dict. The first argument names the method."""
+    buffer = arguments[1] if len(arguments) > 1 else named.get("buffer")
+    return isinstance(buffer, CONTAINERS) and arguments[0] in ("allreduce", "bcast")
+
+
 def key_of(arguments: Sequence[Any], named: Mapping[str, Any]) -> tuple[Hashable, list[np.ndarray]]:
     """Return the key of a call, None if it can have none, and its buffers.
 
@@ -215,6 +222,8 @@ def key_of(arguments: Sequence[Any], named: Mapping[str, Any]) -> tuple[Hashable
     count by value, and what has no hash by identity.
     """
     arrays: list[np.ndarray] = []
+    if is_on_container(arguments, named):  # its arrays would count by value
+        return None, arrays
     try:
         counts = COUNTS.get(arguments[0], ())
         key = tuple(_describe(value, arrays, 0, at not in counts) for at, value in enumerate(arguments))
