@@ -46,7 +46,8 @@ class Options:
         An algorithm of the collective, or a file with your own: my_ring.py, or my_ring.py:my_allreduce; auto: the one
         that runs if none is named; all: every one, on every engine. Several: all,my_ring.py.
     engine
-        How data move: mpi (messages), shared (memory that the ranks of one node share), or auto.
+        How data move: mpi (messages), shared (memory that the ranks of one node share), plain (messages, by the
+        readable engines/plain.py), or auto.
     dtype
         float16, bfloat16, float32, float64, int8, int16, int32 or int64.
     memory
@@ -72,7 +73,7 @@ class Options:
 
     nbytes: Sizes = ("8", "64", "256", "1K", "4K", "16K", "64K", "256K", "1M", "4M", "16M", "64M")
     algorithm: str = "auto"
-    engine: Literal["auto", "mpi", "shared"] = "auto"
+    engine: Literal["auto", "mpi", "shared", "plain"] = "auto"
     dtype: str = "float32"
     memory: Literal["window", "foreign"] | None = None
     call: Literal["plan", "adhoc"] | None = None

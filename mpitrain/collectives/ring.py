@@ -3,6 +3,8 @@
 The data are cut into p chunks, one per rank. In each step every rank passes one chunk to the right, so that all links
 are busy all the time, and no algorithm sends fewer bytes. The price is a number of steps that grows with p.
 
+An algorithm only says what moves. To follow its steps down to MPI's Isend, read engines/plain.py next.
+
     Patarasuk and Yuan, Bandwidth optimal all-reduce algorithms for clusters of workstations, JPDC 69(2), 2009
     Lian, Zhang, Zhang, Hsieh, Zhang and Liu, Can decentralized algorithms outperform centralized algorithms? A case
     study for decentralized parallel stochastic gradient descent, NIPS 2017 (gossip)

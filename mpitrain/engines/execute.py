@@ -1,7 +1,7 @@
 """Execute a schedule by messages: step by step, post them, wait for them, and combine what has arrived.
 
-This defines what a schedule computes. It serves virtual ranks, devices and calls of the MPI library. Real ranks get the
-same bits from tables (`wire`, `shared`).
+This computes what plain.py defines, with the work of each step prepared once. It serves virtual ranks, devices and
+calls of the MPI library. Real ranks get the same bits from tables (`wire`, `shared`).
 """
 
 from collections.abc import Iterable, Sequence

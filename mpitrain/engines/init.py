@@ -40,8 +40,8 @@ def init(
         1
 
     Args:
-        engine: "mpi" for messages, "shared" for memory that the ranks of one node share, "solo" for one process without
-            MPI, or "auto".
+        engine: "mpi" for messages, "shared" for memory that the ranks of one node share, "plain" for the slow and
+            readable engines/plain.py, "solo" for one process without MPI, or "auto".
         stall_warn: seconds that a rank waits in one call before a report says who is missing and where every rank is.
         stall_abort: seconds after which the job ends with that report. None: never.
         tuning: the file of `mpitrain tune` by which `auto` chooses; rank 0 reads it. None: the file that
@@ -53,8 +53,8 @@ def init(
     """
     if own_world is not None:
         return own_world()
-    if engine not in ("auto", "mpi", "shared", "solo"):
-        raise ValueError(f"engine {engine!r}: expected auto, mpi, shared or solo")
+    if engine not in ("auto", "mpi", "shared", "plain", "solo"):
+        raise ValueError(f"engine {engine!r}: expected auto, mpi, shared, plain or solo")
     if engine != "solo" and rank_above(os.environ):
         if (of_child := child_world()) is not None:
             return of_child
@@ -99,8 +99,13 @@ def init(
     )
     from mpitrain.engines.watch.recorder import RECORDER
 
+    kind = MPIWorld
+    if engine == "plain":
+        from mpitrain.engines.mpi.plain_world import PlainWorld
+
+        kind = PlainWorld
     with starting.starting(launched if LOADING.is_set() else None):  # if MPI has started early, the ranks meet here
-        world = MPIWorld.of_job(engine, tuning)
+        world = kind.of_job(engine, tuning)
     LOADING.clear()
     unlink_startup_segments(world.size)  # which the program's own start of MPI has left
     limit_threads(cores_of_rank(world, gather_on_host))

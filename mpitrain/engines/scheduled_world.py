@@ -57,6 +57,9 @@ def fitted(
 SHARED = "shared"
 """The engine that works in memory of all ranks, and needs no tags."""
 
+PLAIN = "plain"
+"""The engine that defines what a schedule computes: engines/plain.py."""
+
 ROUND_TYPES = int, np.integer, type(None)
 
 
@@ -134,8 +137,8 @@ class ScheduledWorld(World):
         """
         with self._telling(f"plan of {collective}" if kept else collective):
             self._check_open()
-            if engine not in ("auto", "mpi", SHARED):
-                raise ValueError(f"engine {engine!r}: expected auto, mpi or shared")
+            if engine not in ("auto", "mpi", SHARED, self.engine):
+                raise ValueError(f"engine {engine!r}: expected auto, mpi or shared; plain needs init('plain')")
             call = Call(collective, self.rank, self.size, buffer, *arguments, **named)
             found, choice = self._chosen(call, algorithm, engine, once=not kept)
             if isinstance(found, Algorithm):

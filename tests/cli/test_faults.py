@@ -62,7 +62,7 @@ FAULTS = {
         "--dtype f4: expected one of float16, bfloat16, float32, float64, int8, int16, int32, int64"
     ),
     "bench bcast --rounds 0": "--rounds 0: expected 1 or more",
-    "bench bcast --engine tcp": 'Invalid value "tcp" for --engine. Choose from: "auto", "mpi", "shared".',
+    "bench bcast --engine tcp": 'Invalid value "tcp" for --engine. Choose from: "auto", "mpi", "shared", "plain".',
     "bench bcast --json no/where.json": "--json no/where.json: expected a file in a folder where you can write",
     "bench bcast --algorithm library": "the MPI library cannot run bcast in a process without MPI: use engine mpi",
     "calibrate": "calibrate: one rank alone sends nothing; start more, with mpitrain run -n 2",

@@ -75,7 +75,7 @@ MISPLACED = {
     "--exponential": "Unknown option: --exponential. Instead, use --strategy 'sgp(graph=exponential)'",
     "--compress gossip": "--compress gossip: expected a compressor; use --strategy gossip",
     "--algorithm nccl": f"--algorithm nccl: expected one allreduce; {GPU}",
-    "--engine nccl": f"--engine nccl: expected one of auto, mpi, shared, solo; {GPU}",
+    "--engine nccl": f"--engine nccl: expected one of auto, mpi, shared, plain, solo; {GPU}",
     "--transport=mpi": "Unknown option: --transport. Instead, use --engine mpi",
     "--algorithm ring,tree": f"--algorithm ring,tree: expected one allreduce; {COMPARE}",
     "--algorithm ring tree": f"unexpected 'tree': {COMPARE}",

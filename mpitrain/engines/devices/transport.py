@@ -26,7 +26,7 @@ from mpitrain.engines.devices.sharing import Sharing, sharing_of
 from mpitrain.engines.devices.streams import DEVICE, StreamWorld
 from mpitrain.engines.devices.world import DeviceWorld, ForDevices
 from mpitrain.engines.progress import RANK_GPU
-from mpitrain.engines.scheduled_world import ScheduledWorld
+from mpitrain.engines.scheduled_world import PLAIN, ScheduledWorld
 from mpitrain.errors import UsageError
 from mpitrain.world import World
 
@@ -115,6 +115,8 @@ def _chosen(host: World, device: Device, asked: str, sharing: Sharing, started: 
     """Return the transport, and why it is taken. Collective."""
     if sharing.most > 1 and asked == "auto":
         return STAGED, str(sharing)
+    if host.engine == PLAIN and host.size > 1 and asked == "auto":
+        return STAGED, "engine plain moves memory of the host"
     passed = []
     for name in TRANSPORTS if asked == "auto" else (asked,):
         found = first_text(host, obstacle(name, host, device) or "")

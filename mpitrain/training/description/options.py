@@ -52,7 +52,7 @@ ARRANGED = ("mesh", "shard", "microbatches", "recompute", "pipeline")
 PARTS = 8
 """The parts of a reproducible run that names no number."""
 
-Engine = Literal["auto", "mpi", "shared", "solo"]
+Engine = Literal["auto", "mpi", "shared", "plain", "solo"]
 """The engine of a world."""
 
 
@@ -702,8 +702,8 @@ class Options(DataOptions, Subject):
     engine: Engine = option(
         COMMUNICATION,
         "auto",
-        "How data move: mpi (messages), shared (memory that the ranks of one node share), solo (one process without "
-        "MPI), or auto.",
+        "How data move: mpi (messages), shared (memory that the ranks of one node share), plain (slow messages, by "
+        "the readable engines/plain.py), solo (one process without MPI), or auto.",
         choices=get_args(Engine),
         resume=DROPPED,
     )
