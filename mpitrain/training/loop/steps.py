@@ -493,7 +493,7 @@ class TrainingLoop(Run):
             elif self._profile is not None:
                 done = self._next_step(self._ask())
             else:
-                done = self._ordinary_step(until)
+                done = trainer.step(trainer.asking(self._ask, until), **self._batch_and_rate())
         except Diverged as error:
             raise self._life.with_last_checkpoint(error) from None
         self._carried.after_step()
@@ -513,9 +513,9 @@ class TrainingLoop(Run):
             return self._questions.ask(self._asked, done.ended - done.begun)
         return Asked(*done.exchanged.asked or ())
 
-    def _ordinary_step(self, until: int) -> StepDone:
-        """Take the next step of the trainer's own batches and schedule."""
-        return self.trainer.step(self.trainer.asking(self._ask, until))
+    def _batch_and_rate(self) -> dict[str, Any]:
+        """Return the keywords of `Trainer.step` that choose these; none if the step follows the trainer's own order."""
+        return {}
 
     def _note_step(self, done: StepDone) -> None:
         """Report a step; where replicas have their own losses, as soon as the sum of those is known."""

@@ -37,7 +37,6 @@ from mpitrain.training.store.checkpoint import LAYERS, STATISTICS, FrozenFiles, 
 from mpitrain.training.store.rounds import Arrays
 from mpitrain.training.store.saved_state import SavedState
 from mpitrain.training.store.summary_file import merge_summaries
-from mpitrain.training.trainer import Trainer
 from mpitrain.training.trainer.base import BaseTrainer, StepDone
 
 ENDLESS = 1 << 60
@@ -76,8 +75,6 @@ class MemberLife(RunLife):
 
 class MemberLoop(TrainingLoop):
     """The loop of a `trainer`, and the `Worker` of the member that `make_member` returns. Collective to make."""
-
-    trainer: Trainer
 
     def __init__(
         self,
@@ -190,14 +187,15 @@ class MemberLoop(TrainingLoop):
             self._is_epoch_reported = False
         return ENDLESS
 
-    def _ordinary_step(self, until: int) -> StepDone:
+    def _next_stop(self, end_of_epoch: int) -> int:
+        return self.step + 1
+
+    def _batch_and_rate(self) -> dict[str, Any]:
         assert self._turn is not None
         ledger = self.member.ledger
         self._samples = min(self._turn.samples, ledger.total - 1)
         batches = [self._first_ticket + ticket for ticket in self._turn.tickets]
-        return self.trainer.step(
-            self._ask(), batches=batches, lr=partial(self.trainer.lr, ledger.step_at(self._samples))
-        )
+        return {"batches": batches, "lr": partial(self.trainer.lr, ledger.step_at(self._samples))}
 
     def _note_step(self, done: StepDone) -> None:
         ledger = self.member.ledger
