@@ -5,6 +5,17 @@ gradient of an outer optimiser, Nesterov's, which moves the model from which all
     velocity   = momentum * velocity + difference
     start      = start - outer_lr * (difference + momentum * velocity)
 
+The paper's momentum of 0.9 overshoots in the first rounds, and coasts on when the schedule ends. So by default outer_lr
+is 1, and the rest suits the round r and the number k of replicas. `peak` is the schedule's highest rate so far.
+
+    full       = 1 - 1 / min(r^(2/3), k, 10)                grows as far as the mean of k changes bears it
+    momentum   = full * min(1, 8 * lr / peak)               fades when local steps can no longer undo an overshoot
+    boost      = min(k^2, 6, max(1, 60 / r))                a run of few rounds must still learn in its last ones
+    local rate = min(boost * lr, (1 - full / 2) * peak)     long rounds do not bear a high momentum at the peak rate
+
+So no step has more than the schedule's peak rate, and one replica trains as it would without DiLoCo. The constants are
+measured: see benchmarks/diloco_rounds.py.
+
 The model is exchanged in fragments, one after the other, and each travels while the next step is computed. What a rank
 learns in that step is kept. Fragments are cut from the whole model, so they are the same on any mesh.
 
@@ -20,9 +31,10 @@ Both means are over the neighbours, and travel as one vector.
     Kolehmainen et al., NoLoCo: no-all-reduce low communication training method for large models, 2025
 """
 
+import math
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
 
@@ -41,11 +53,20 @@ from mpitrain.parallel.strategies.strategy import Traits
 from mpitrain.parallel.update import Update
 from mpitrain.world import Work, World
 
+OUTER_LR = 0.7
 MOMENTUM = 0.9
 MOMENTUM_ON_A_GRAPH = 0.5
-"""The defaults, which are those of the two papers."""
+"""The settings of the two papers. An argument that is this very object has been omitted."""
 
 TRIED_GAMMAS = 0.75, 0.6, 0.45, 0.3
+
+
+class Settings(NamedTuple):
+    """The learning rate of a local step, and the rate and the momentum of an outer step."""
+
+    local_lr: float
+    outer_lr: float
+    momentum: float
 
 
 class DiLoCo(FromStart):
@@ -54,10 +75,17 @@ class DiLoCo(FromStart):
     The model is cut into `fragments`, and each is exchanged once in `every` steps. With `compress`, the whole model is
     exchanged at once, and the ranks wait for it. With a `graph`, the outer step is a gossip, in which `gamma` pulls
     the ranks together; if 0, the graph decides it.
+
+    By default, it follows `adapted_settings`. With `outer_lr`, `momentum`, `compress` or a `graph`, the outer
+    optimiser is constant, and the local steps have the schedule's rate.
+
+    Attributes:
+        adapts: Whether it follows that default.
+        peak_lr: The schedule's highest rate so far.
     """
 
     collectives = ("allreduce",)
-    kept = ("start", "velocity", "sent", "message")
+    kept: tuple[str, ...] = ("start", "velocity", "sent", "message", "peak_lr")
     traits = Traits(more_vectors=4)
     recipe: ClassVar[Mapping[str, Any]] = {"optimiser": "adamw", "lr": 1e-3, "weight_decay": 0.01}
 
@@ -69,7 +97,7 @@ class DiLoCo(FromStart):
         *,
         every: int = 20,
         fragments: int = 4,
-        outer_lr: float = 0.7,
+        outer_lr: float = OUTER_LR,
         momentum: float = MOMENTUM,
         graph: GraphLike = "",
         gamma: float = 0.0,
@@ -81,6 +109,8 @@ class DiLoCo(FromStart):
         self.every = every
         self.outer_lr = outer_lr
         self.momentum = momentum
+        self.adapts = outer_lr is OUTER_LR and momentum is MOMENTUM and compress is None and not graph
+        self.peak_lr = 0.0
         self._keep_start()
         self.velocity = self.masters * 0
         self.sent = self.masters.copy()  # this rank's model when its fragments set out
@@ -121,10 +151,14 @@ class DiLoCo(FromStart):
         return self._due(self.number) is not None
 
     def learn(self, lr: float) -> bool:
-        moved = super().learn(lr)
+        self.peak_lr = max(self.peak_lr, lr)
+        settings = Settings(lr, self.outer_lr, self.momentum)
+        if self.adapts:
+            settings = adapted_settings(lr, self.peak_lr, max(1, math.ceil(self.number / self.every)), self._replicas)
+        moved = super().learn(settings.local_lr)
         with self.exchanging():
             if (fragment := self._due(self.number)) is not None:  # it set out a step ago
-                self._arrive(fragment)
+                self._arrive(fragment, settings)
             if self._due(self.number + 1) is not None:
                 self._set_out(self.number + 1)
         return moved
@@ -135,6 +169,12 @@ class DiLoCo(FromStart):
         count = len(self.fragments)
         number = -(-into * count // self.every) % count
         return number if step > 0 and number * self.every // count == into else None
+
+    @property
+    def _replicas(self) -> float:
+        """The number of equal replicas whose mean would be as noisy as the weighted mean of these."""
+        weights = self.weights_of_replicas
+        return self.world.size if weights is None else self.world.size / float(np.mean(weights**2))
 
     @property
     def _pull(self) -> float:
@@ -162,7 +202,7 @@ class DiLoCo(FromStart):
         elif self._gossip is None:
             self._under_way = [plan.start() for plan in self._plans_of[fragment]]
 
-    def _arrive(self, fragment: int) -> None:
+    def _arrive(self, fragment: int, settings: Settings) -> None:
         """The outer step; this rank's model goes on from there with what it has learnt meanwhile."""
         self._settle()
         for span in self.fragments[fragment]:
@@ -171,7 +211,7 @@ class DiLoCo(FromStart):
             start = self.start[span]
             if self._gossip is not None:
                 difference += self._pulls.pop(0)
-            outer_step(start, velocity, difference, self.outer_lr, self.momentum, nesterov=self._gossip is None)
+            outer_step(start, velocity, difference, settings.outer_lr, settings.momentum, nesterov=self._gossip is None)
             self.masters[span] += start - self.sent[span]
             if self.feedback is not None:
                 difference[...] = 0  # so that no resume takes it again
@@ -193,6 +233,22 @@ class DiLoCo(FromStart):
     def close(self) -> None:
         self._settle()
         super().close()
+
+
+def adapted_settings(lr: float, peak_lr: float, number: int, replicas: float) -> Settings:
+    """Return DiLoCo's default settings at one point of a run; the formulas are at the top of this file.
+
+    Args:
+        lr: The schedule's rate of this step; for an outer step, that of the step that follows it.
+        peak_lr: The schedule's highest rate so far.
+        number: The number of the round, from 1.
+        replicas: The number of replicas, 1 or more. With unequal weights, 1 over the sum of their squared shares.
+    """
+    full = 1 - 1 / min(math.pow(number, 2 / 3), replicas, 10)
+    boost = min(replicas**2, 6, max(1, 60 / number))
+    peak_lr = max(lr, peak_lr)
+    fading = min(1, 8 * lr / peak_lr) if peak_lr else 0
+    return Settings(min(boost * lr, (1 - full / 2) * peak_lr), 1.0, fading * full)
 
 
 def outer_step(
