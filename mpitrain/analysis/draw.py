@@ -101,11 +101,15 @@ def grid_of(schedule: Schedule, fault: ScheduleError | None = None) -> str:
         [ROWS.get(row, str(row)), *("; ".join(cells.get((row, rank), ["."])) for rank in range(schedule.size))]
         for row in rows
     ]
-    widths = [max(len(line[column]) for line in table) for column in range(schedule.size + 1)]
-    grid = ["  ".join(text.ljust(width) for text, width in zip(line, widths, strict=True)).rstrip() for line in table]
     chunks = f"{schedule.chunks} chunk{'s' * (schedule.chunks != 1)}"
     legend = [*_legend(schedule), *(["  ✗: wrong, or waits for ever"] if fault else [])]
-    return "\n".join([f"{schedule}, {chunks}", *legend, "", *grid])
+    return "\n".join([f"{schedule}, {chunks}", *legend, "", *in_columns(table)])
+
+
+def in_columns(table: Sequence[Sequence[str]]) -> list[str]:
+    """Return a line for each row of a table, with its cells aligned."""
+    widths = [max(map(len, column)) for column in zip(*table, strict=True)]
+    return ["  ".join(text.ljust(width) for text, width in zip(line, widths, strict=True)).rstrip() for line in table]
 
 
 def _cell(step: Step) -> str:

@@ -1,4 +1,4 @@
-"""`mpitrain draw allreduce --algorithm ring -n 4`: a schedule as text, as a picture, or as a page that moves."""
+"""`mpitrain draw allreduce --algorithm ring -n 4`: a schedule or a program as text, a picture, or a page that moves."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -26,6 +26,7 @@ from mpitrain.cli.arguments import (
 from mpitrain.cli.inputs import algorithm_files
 from mpitrain.collectives.algorithm import Algorithm, Opaque
 from mpitrain.collectives.catalogue import listed
+from mpitrain.collectives.load import is_program
 from mpitrain.collectives.schedule import Schedule
 from mpitrain.collectives.step_table import root_for
 from mpitrain.errors import ScheduleError, UsageError
@@ -50,18 +51,21 @@ def draw(
     beta: float | None = None,
     gamma: float | None = None,
     code: bool = True,
-) -> None:
+) -> int:
     """Draw an algorithm: what each rank sends to which other rank, round by round. Or a pipeline: what each stage does.
 
     For a slide: `mpitrain draw ring tree gossip -o slide.svg`. A gossip alone shows its graph, its mixing matrix, its
     spectral gap and its error. A wrong algorithm is drawn up to its error, which is explained below.
+
+    A program for mpi4py runs on virtual ranks, and its messages are drawn: `mpitrain draw program.py -n 4`. Its own
+    arguments come last, behind two dashes: `mpitrain draw program.py -n 4 -- --steps 3`.
 
     Parameters
     ----------
     collective
         allreduce, reduce_scatter, allgather, bcast, reduce, gather, scatter, alltoall, scan, exscan, barrier or gossip;
         or pipeline; or sequence, for ring attention; or space, for the halos of a convolution; or shard, for hybrid
-        sharding. Default: allreduce. You may omit it, and name only algorithms.
+        sharding. Default: allreduce. You may omit it, and name only algorithms. Or a program.
     others
         Algorithms, or files with your own. They may be for different collectives: ring tree.bcast gossip my_ring.py.
     algorithm
@@ -70,7 +74,7 @@ def draw(
     topology
         The graph of the gossip: a name such as ring or star, or a file with edges or a matrix. Several: ring,star.
     ranks
-        Number of ranks, or of stages. Default: 4, and 8 for a picture; or that of a file.
+        Number of ranks, or of stages. Default: 4, and 8 for a picture of algorithms; or that of a file.
     root
         The root, for bcast, reduce, gather and scatter. Default: 0, or that of an XML file.
     microbatches
@@ -93,24 +97,25 @@ def draw(
     """
     costs = {"alpha": alpha, "beta": beta, "gamma": gamma}
     typed = {"network": network, "latency": latency, "bandwidth": bandwidth, **costs}
+    if collective is not None and is_program(collective):
+        unused = {"algorithm": algorithm, "topology": topology, "root": root, **typed}
+        if given := next((name for name, value in unused.items() if value is not None), None):
+            raise UsageError(f"draw {collective} --{given}: not for a program; put the program's arguments behind --")
+        return draw_program([collective, *others], ranks_for([], ranks, 4), output, html, code)
     given = next((name for name, value in typed.items() if value is not None), None)
     network = network_name(network, latency, bandwidth)
     if given and (html is None or collective == "pipeline"):
         raise UsageError(f"draw --{given}: expected --html too, and no pipeline: it sets the times that a page shows")
     collective, names = split_words(*spelled_words([collective, *others], algorithm), topology)
     graphs = listed(topology or "")
-    check_outputs({"--html": html, "--output": output}, [network, *algorithm_files(",".join(names)), *names, *graphs])
-    if output is not None:
-        if html is not None or collective in NO_COLLECTIVES:
-            raise UsageError(f"draw --output: expected no --html, and a collective: not {', '.join(NO_COLLECTIVES)}")
-        check_picture(output, "--output")
+    check_files(output, html, [network, *algorithm_files(",".join(names)), *names, *graphs], collective)
     algorithm = ",".join(names) or None
     if collective == "pipeline":
         draw_pipelines(names, ranks_for([], ranks, 4), microbatches, html, code)
-        return
+        return 0
     if collective in ("space", "shard"):
         draw_dimension(collective, ranks_for([], ranks, 4), algorithm, html)
-        return
+        return 0
     from mpitrain.analysis.prove import applicable
 
     found: Sequence[Algorithm | Opaque]
@@ -150,6 +155,39 @@ def draw(
         print(f"left out: {refusal}", flush=True)
     if faults:
         raise faults[0]
+    return 0
+
+
+def check_files(
+    output: Path | None, html: Path | None, inputs: Sequence[str | None], collective: str | None = None
+) -> None:
+    """Raise `UsageError` if the picture or the page cannot be written, or would replace one of the `inputs`."""
+    check_outputs({"--html": html, "--output": output}, inputs)
+    if output is not None:
+        if html is not None or collective in NO_COLLECTIVES:
+            raise UsageError(f"draw --output: expected no --html, and a collective: not {', '.join(NO_COLLECTIVES)}")
+        check_picture(output, "--output")
+
+
+def draw_program(command: list[str], ranks: int, output: Path | None, html: Path | None, code: bool) -> int:
+    """Run a program on virtual ranks, and draw its messages, also if it fails. Return the exit code, as `exec` does."""
+    from mpitrain.cli.exec import named_files, report_failure
+    from mpitrain.programs.message_log import MessageLog
+    from mpitrain.tools.pages import program
+    from mpitrain.tools.pages.page import films
+
+    check_ranks(ranks, 64)
+    check_files(output, html, named_files(command))
+    log = MessageLog(command, ranks)
+    log.run()
+    if output is not None:
+        program.draw_slide(output, log)
+        print(f"picture: {output}", flush=True)
+    elif html is not None:
+        write_page(html, films(command[0], [program.film_of(log)], code))
+    else:
+        print(program.text_of(log), flush=True)
+    return 0 if log.error is None else report_failure(log.error, command)
 
 
 def as_text(schedules: Sequence[Schedule]) -> list[ScheduleError]:

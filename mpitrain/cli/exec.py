@@ -107,7 +107,7 @@ def exec(
         return on_real_ranks(command, algorithm, torch, report, json)
     if torch or algorithm != "auto":
         raise UsageError("exec --virtual: expected no --algorithm or --torch, which are for real ranks")
-    check_outputs({"--json": json, "--trace": trace}, [network, *_named_files(command)])
+    check_outputs({"--json": json, "--trace": trace}, [network, *named_files(command)])
     config = Config(virtual=virtual, network=network, latency=latency, bandwidth=bandwidth, slow=slow).completed()
     config.check(Ranks(virtual))
     found = network_of(config)
@@ -119,15 +119,8 @@ def exec(
             program, virtual, found, arguments=arguments, seed=seed, trace=trace is not None,
             eager=buffered, label=label, report=report or json is not None, timed=timed,
         )  # fmt: skip
-    except (CollectiveMismatch, Deadlock, RankFailed, UsageError):
-        raise
-    except SystemExit as end:
-        return ended(end)
-    except Exception as error:
-        check_environment(error, command)
-        sys.stdout.flush()
-        print(format_error(error, of_program(error)), file=sys.stderr)
-        return 1
+    except (Exception, SystemExit) as error:
+        return report_failure(error, command)
     if trace is not None:
         write_trace(trace, finished.outcome.activities)
     tell(content(finished), report, json)
@@ -139,7 +132,19 @@ def exec(
     return 0
 
 
-def _named_files(command: Sequence[str]) -> list[str]:
+def report_failure(error: BaseException, command: Sequence[str]) -> int:
+    """Print what has ended a program on virtual ranks, and return the exit code. Raise errors that `main` prints."""
+    if isinstance(error, SystemExit):
+        return ended(error)
+    if not isinstance(error, Exception) or isinstance(error, CollectiveMismatch | Deadlock | RankFailed | UsageError):
+        raise error
+    check_environment(error, command)
+    sys.stdout.flush()
+    print(format_error(error, of_program(error)), file=sys.stderr)
+    return 1
+
+
+def named_files(command: Sequence[str]) -> list[str]:
     """Return the words of a program's command line that may be files which it reads, and the program itself."""
     return [*module_files(command), *command, *(word.partition("=")[2] for word in command)]
 
@@ -164,7 +169,7 @@ def on_real_ranks(command: Sequence[str], algorithm: str, torch: bool, report: b
     take_warnings()  # with which `mpitrain run` asks it to end
     program, sys.argv = agreed(world, lambda: program_of(command))
     if json is not None:  # whose folder the program may yet make
-        inputs = [*_named_files(command), *algorithm_files(algorithm), tuning_file()]
+        inputs = [*named_files(command), *algorithm_files(algorithm), tuning_file()]
         from_rank_0(world, lambda: check_nothing_lost({"--json": json}, inputs))
     if launched is None:
         virtual = "" if torch else f"exec --virtual 4 {command[0]}, or "

@@ -9,6 +9,7 @@ from cyclopts import CoercionError, CycloptsError, MissingArgumentError, Unknown
 
 from mpitrain.cli.guesses import OTHER_COMMANDS, options_of_command
 from mpitrain.cli.parser import NAMES, RANK_OPTION, command_of
+from mpitrain.collectives.load import is_program
 
 SITE = (
     "for one job: mpitrain submit --dry-run ... | sbatch --OPTION=...; for all jobs: the table [submit] of "
@@ -64,6 +65,8 @@ def describe_mistake(error: CycloptsError, arguments: Sequence[str]) -> str:
             return f"{option}: use --nodes N --ranks-per-node N"
         if RANK_OPTION.fullmatch(option) and command == "generate":
             return f"{option}: use --tokens N for the length, or mpitrain run -n N generate for several ranks"
+        if command == "draw" and is_program("".join(arguments[1:2])):
+            return f"Unknown option: {option}. If it is the program's: draw {arguments[1]} -n 4 -- {option} ..."
         if habit := remedy(option.replace("_", "-")):
             return f"{option}: {habit}"
         near = get_close_matches(option[2:], sorted(name[2:] for name in known if name[:2] == "--"), 1, 0.7)

@@ -73,6 +73,23 @@ def algorithms_in(path: str) -> Mapping[str, Algorithm]:
     }  # fmt: skip
 
 
+def is_program(path: str) -> bool:
+    """Return whether a file is a program in Python, and no file of algorithms. This does not run it.
+
+    A file of algorithms imports or calls their vocabulary; or it has a generator, and does not start MPI.
+    """
+    try:
+        nodes = list(ast.walk(ast.parse(Path(path).read_bytes(), path))) if path.endswith(".py") else []
+    except (OSError, SyntaxError, ValueError):  # `algorithms_in` says what is wrong
+        return False
+    names = {node.name for node in nodes if isinstance(node, ast.alias)}
+    names |= {ast.unparse(node.func).rpartition(".")[2] for node in nodes if isinstance(node, ast.Call)}
+    names -= {node.name for node in nodes if isinstance(node, ast.FunctionDef | ast.ClassDef)}
+    yields = any(isinstance(node, ast.Yield | ast.YieldFrom) for node in nodes)
+    starts_mpi = not names.isdisjoint(("MPI", "mpi4py", "mpi4py.MPI", "COMM_WORLD", "init"))
+    return bool(nodes) and names.isdisjoint(("collective", "Algorithm", "Step")) and (starts_mpi or not yields)
+
+
 def _is_msccl(path: str) -> bool:
     return path.lower().endswith(".xml")
 

@@ -17,7 +17,7 @@ from collections.abc import Hashable, Iterator
 from functools import partial
 from math import inf
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 from zlib import crc32
 
 import numpy as np
@@ -156,6 +156,16 @@ EAGER = 4 << 10
 do so on one node. So two ranks that both send first find their deadlock here, too."""
 
 
+class Watcher(Protocol):
+    """Hears of each message of a fabric."""
+
+    def note_send(self, message: Message) -> None:
+        """Note that a rank sends a message now."""
+
+    def note_receive(self, message: Message, recv: Request, end: Number) -> None:
+        """Note that a message has left, and has met a receive, which is done at the time `end`."""
+
+
 class Fabric:
     """The messages of all ranks; of a traced run they are among its `activities`."""
 
@@ -167,6 +177,7 @@ class Fabric:
         self.sharing = Sharing(kernel, self._beta_of)
         self.pairs: set[tuple[int, int]] = set()  # ranks (the lower first) with a link of their own: a fault names it
         self.messages = self.nbytes = 0
+        self.watcher: Watcher | None = None
         self._routes: dict[tuple[int, int], Route] = {}
         self._out: dict[Hashable, deque[Message]] = defaultdict(deque)  # at each port; the first is leaving
         self._in_free: dict[Hashable, Number] = defaultdict(int)
@@ -216,6 +227,8 @@ class Fabric:
         message = Message(self.messages, request, self.route(rank, peer), self._network.ports_of(rank, peer), asks)
         if type(context) is Mixing or self.silence.stops:
             self._draw_loss(message)
+        if self.watcher is not None:
+            self.watcher.note_send(message)
         self.messages += 1
         self.nbytes += array.nbytes
         self._ranks[rank].messages += 1
@@ -461,6 +474,8 @@ class Fabric:
         if (missed := message.send.missed) is not None:
             recv.missed = missed
             return max(end, missed.until)
+        if self.watcher is not None:
+            self.watcher.note_receive(message, recv, end)
         self._note("receive", message, max(begun, message.begun), end)
         return end
 

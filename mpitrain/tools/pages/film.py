@@ -14,6 +14,8 @@ a + b n, for data of n bytes: so a page can show it at any size. `times` lists t
     curve     in a race: what `price` says, as [first size in bytes, lines] for each piece; none if it has only bounds
     shapes    who sends to whom: the place of each rank, the edges, and the rows that travel on them (None: all)
     torus     on a torus: its ranks, links and routes (film_torus.py)
+
+The film of an mpi4py program is made in program.py. It has only the first clock, and `rows` of a message are bytes.
 """
 
 import ast

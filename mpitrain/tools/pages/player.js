@@ -80,7 +80,7 @@ class Player {
     this.by.replaceChildren(...clocks.map((clock) => element("option", { value: clock }, titles[clock])));
     this.by.value = begins ? clocks.at(-1) : clocks.includes(before) ? before : clocks[0];
     if (film.fault) this.clock.now = this.clock.end; // where it is
-    this.sizeLabel.hidden = film.kind === "pipeline" || film.collective === "barrier";
+    this.sizeLabel.hidden = ["pipeline", "program"].includes(film.kind) || film.collective === "barrier";
     this.reset();
   }
 

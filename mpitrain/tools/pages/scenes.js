@@ -1,4 +1,4 @@
-// What can be drawn at any moment: an algorithm's chunks, a gossip's values, a pipeline's stages.
+// What can be drawn at any moment: an algorithm's chunks, a gossip's values, a pipeline's stages, a program's messages.
 //
 // A scene has `stops(clock)`, the moments at which a step ends; `draw(pen, width, clock, now)`; `table(clock)`; and the
 // program of each rank. `fit(height)` gives it room; on a page it has a `wish` for so many pixels, besides its `margins`.
@@ -553,4 +553,53 @@ class PipelineScene {
   }
 }
 
-const SCENES = { chunks: ChunksScene, gossip: GossipScene, pipeline: PipelineScene };
+/** The messages of a program: ranks from left to right, rounds from top to bottom. Their `count` is in bytes. */
+class ProgramScene extends Scene {
+  constructor(film) {
+    super(film);
+    this.margins = TOP;
+    this.wish = Math.min(80 * film.rounds, screenHeight() / 2 - 150); // the code is to be seen, too
+    this.legend = "A message is as thick as its bytes, and has the colour of its call. A red one was not received.";
+  }
+
+  of() {
+    super.of(1);
+  }
+
+  stops() {
+    return Array.from({ length: this.film.rounds }, (_, at) => at + 1);
+  }
+
+  fit(height) {
+    this.rowHeight = Math.max(12, height / this.film.rounds);
+    this.height = TOP + this.rowHeight * this.film.rounds;
+  }
+
+  rankAt(x) {
+    const rank = Math.floor((x - 50) / this.column);
+    return rank >= 0 && rank < this.size ? rank : null;
+  }
+
+  draw(pen, width, clock, now, chosen) {
+    this.column = (width - 50) / this.size;
+    const { film } = this, x = (rank) => 50 + (rank + 0.5) * this.column, y = (round) => 36 + round * this.rowHeight;
+    for (const round of this.stops()) write(pen, round, 30, y(round - 0.5), Math.min(14, this.rowHeight), FAINT, "right");
+    for (let rank = 0; rank < this.size; rank++) {
+      pen.fillStyle = rank === chosen ? "#fff6d9" : "white";
+      pen.fillRect(x(rank) - this.column / 2, 0, this.column, this.height);
+      pen.fillStyle = LINE;
+      pen.fillRect(x(rank) - 1, y(0), 2, y(film.rounds) - y(0));
+      write(pen, this.column > 68 ? `rank ${rank}` : rank, x(rank), 16, Math.min(15, this.column * 0.7));
+    }
+    const largest = Math.max(1, ...this.messages.map(({ count }) => count));
+    this.messages.forEach(({ from, to, count, left, came }, at) => {
+      const start = [x(from), y(left)], end = [x(to), y(came)], share = Math.min(1, (now - left) / (came - left));
+      const path = (tip) => [start, [(start[0] + tip[0]) / 2, (start[1] + tip[1]) / 2], tip], thick = 1 + (Math.min(3.5, this.rowHeight / 12) * count) / largest;
+      if (share < 1) arrow(pen, path(end), LINE, 1);
+      if (share > 0) arrow(pen, path(along(path(end), share)), film.colours[at], thick);
+    });
+    for (const [rank, round] of film.crosses) if (now >= round) write(pen, "✗", x(rank), y(round), 28, WRONG);
+  }
+}
+
+const SCENES = { chunks: ChunksScene, gossip: GossipScene, pipeline: PipelineScene, program: ProgramScene };

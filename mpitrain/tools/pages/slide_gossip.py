@@ -12,7 +12,8 @@ from matplotlib.ticker import MaxNLocator
 
 from mpitrain.analysis.draw_gossip import MOST_ROUNDS, SPELLED, Mixing, spell_weight
 from mpitrain.analysis.shapes import places, torus_places
-from mpitrain.tools.pages.slide import COLOURS, FAINT, slide, wrapped
+from mpitrain.tools.pages.colours import COLOURS, FAINT
+from mpitrain.tools.pages.slide import slide, wrapped
 
 IN_A_ROW = 3
 """The number of different gossips beside each other."""

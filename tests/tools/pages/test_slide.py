@@ -13,10 +13,17 @@ import mpitrain
 from mpitrain.analysis.draw_gossip import mixing_of
 from mpitrain.analysis.shapes import places, torus_places
 from mpitrain.cli.arguments import ONE_PARTNER, split_words
-from mpitrain.collectives import binomial_tree, double_tree, one_peer_exponential, ring
+from mpitrain.collectives import (
+    binomial_tree,
+    double_tree,
+    halving_doubling,
+    one_peer_exponential,
+    recursive_doubling,
+    ring,
+)
 from mpitrain.interconnect import read
 from mpitrain.tools.pages.film import film
-from mpitrain.tools.pages.slide import messages_of
+from mpitrain.tools.pages.slide import halves_of, messages_of
 
 COURSE = Path(__file__).parents[3] / "docs/course"
 
@@ -36,6 +43,22 @@ def test_the_arrows_are_those_of_the_textbook():
         (14, 6, {1}),
         (24, 3, {1}),
     ]
+
+
+@pytest.mark.parametrize("size", [2, 3, 5, 8])
+def test_a_chunk_keeps_its_colour_around_the_ring_and_is_summed_half_way(size):
+    schedule = ring.allreduce.schedule(size)
+    sent = list(messages_of(schedule))
+    assert all(int(one.label) == (one.sender - one.round) % size for one in sent)
+    assert len({(one.label, one.colour) for one in sent}) == len({one.colour for one in sent}) == size
+    assert halves_of(schedule) == (size - 1, "reduce-scatter", "allgather")
+
+
+def test_only_an_allreduce_that_spreads_its_sums_has_halves():
+    assert halves_of(binomial_tree.allreduce.schedule(8)) == (3, "reduce", "broadcast")
+    assert halves_of(halving_doubling.allreduce.schedule(8)) == (3, "reduce-scatter", "allgather")
+    assert not any(halves_of(recursive_doubling.allreduce.schedule(size)) for size in (1, 2, 3, 5, 8))
+    assert not halves_of(ring.reduce_scatter.schedule(3))
 
 
 @pytest.mark.parametrize("size", [3, 5, 8, 64])
@@ -137,6 +160,7 @@ def test_the_picture_of_the_readme_is_that_of_its_command(here):
     assert here("draw", "ring", "tree", "gossip", "-o", "slide.svg")[:2] == (0, "picture: slide.svg\n")
     texts = texts_of("slide.svg")
     assert {"14 rounds", "busiest rank sends 1.75 MiB", "6 rounds", "busiest rank sends 3 MiB"} <= set(texts)
+    assert {"reduce-scatter: add", "allgather: copy", "reduce: add", "broadcast: copy"} <= set(texts)
     assert {"1 MiB in each training step", "exact mean after 3 steps"} <= set(texts)
     assert texts == texts_of(COURSE.parent / "pictures/reductions.svg")
 

@@ -163,6 +163,18 @@ def test_a_wrong_algorithm_stops_at_its_fault(page, tmp_path):
     expect(page.locator("#fault")).to_be_hidden()
 
 
+def test_a_program_plays_beside_its_code_up_to_its_deadlock(page, tmp_path):
+    lines = ["from mpi4py.MPI import COMM_WORLD as comm", "comm.sendrecv(1, 1 - comm.rank)", "comm.recv()"]
+    (tmp_path / "p.py").write_text("\n".join(lines))
+    mpitrain("draw", "p.py", "-n", "2", "--html", "p.html", cwd=tmp_path, code=1)
+    page.goto(f"file://{tmp_path}/p.html")
+    expect(page.locator("#fault")).to_contain_text("deadlock")
+    page.locator("#back").click()
+    expect(page.locator("#status")).to_have_text("round 1 of 2")
+    table, step, code = lit(page)
+    assert (table.split(), code) == (["1", "2", "5", "B"], lines[1]) and "send 5 B to rank 1" in step
+
+
 TORUS = 'topology = "torus"\nshape = {}\nalpha = "1 us"\nbeta = "10 GB/s"\ngamma = "50 GB/s"\nports = "links"\n'
 
 WRITTEN = """() => {
