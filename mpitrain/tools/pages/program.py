@@ -98,7 +98,8 @@ def draw_slide(path: Path, log: MessageLog) -> None:
     from mpitrain.tools.pages.slide import Message, draw_fault, draw_messages, slide
 
     shown = _first_messages(log)
-    crosses, colours = _crosses(log, shown), _colours(shown)
+    crosses = _crosses(log, shown)
+    colours = _colours(shown)
     largest = max([1, *(one.nbytes for one in shown)])
     arrows = []
     for one in shown:
@@ -120,8 +121,10 @@ def draw_slide(path: Path, log: MessageLog) -> None:
 def film_of(log: MessageLog) -> dict[str, Any]:
     """Return the film that a page plays, as film.py describes it. All data are one chunk of one byte."""
     shown = _first_messages(log)
-    crosses, colours = _crosses(log, shown), _colours(shown)
-    file, last = os.path.abspath(log.command[0]), _last_round(shown, crosses)
+    crosses = _crosses(log, shown)
+    colours = _colours(shown)
+    file = os.path.abspath(log.command[0])
+    last = _last_round(shown, crosses)
     programs: list[list[Any]] = [[] for _ in range(log.size)]
 
     def add_step(rank: int, number: int, site: tuple[str, int] | None, text: str) -> None:

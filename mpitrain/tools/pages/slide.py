@@ -87,7 +87,8 @@ def messages_of(schedule: Schedule) -> Iterator[Message]:
     for rank, program in enumerate(schedule.programs):
         for before, step in zip([0, *ended[rank]][:-1], program, strict=False):
             for message in step.outgoing:
-                count, (space, start, stop) = chunk_count(message), message[0].chunks
+                count = chunk_count(message)
+                space, start, stop = message[0].chunks
                 label = colour = ""
                 if schedule.chunks > 1 and space is not SCRATCH:
                     label = str(start) if count == 1 else f"{start}-{stop - 1}" if len(message) == 1 else ""
