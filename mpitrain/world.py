@@ -10,17 +10,14 @@ See docs/guides/collectives-on-your-own-arrays.md.
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from fractions import Fraction
-from functools import cached_property, partial
+from functools import partial
 from operator import index
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 from mpitrain.base.array import CONTAINERS
 from mpitrain.base.messages.python_guesses import WorldGuesses
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import GraphLike, gossip_named, round_of
-
-if TYPE_CHECKING:
-    from mpitrain.base.packing import Packer
 
 __all__ = ["Activity", "Envelope", "Event", "Operation", "Plan", "Window", "Work", "World"]
 
@@ -270,6 +267,14 @@ class Window:
         raise NotImplementedError
 
 
+def _run_packed(call: Callable[..., Any], collective: str, container: Any, *arguments: Any) -> Any:
+    """Run a collective on all arrays of a list, tuple or dict, by a world's `call` for one. Return the container."""
+    from mpitrain.base.packing import Packing
+
+    Packing(collective, container).run(call, *arguments)
+    return container
+
+
 AT_ONCE = 8
 """How often a rank looks for what others do before it lets go of its core."""
 
@@ -317,7 +322,7 @@ class World(WorldGuesses):
             `buffer`.
         """
         if isinstance(buffer, CONTAINERS):
-            return self._packer.run(self._run, "allreduce", buffer, algorithm, op)
+            return _run_packed(self._run, "allreduce", buffer, algorithm, op)
         return self._run("allreduce", buffer, algorithm, op)
 
     def start_allreduce(self, buffer: Array, op: Any = "sum", *, algorithm: AlgorithmLike = "auto") -> Work:
@@ -378,7 +383,7 @@ class World(WorldGuesses):
             `buffer`.
         """
         if isinstance(buffer, CONTAINERS):
-            return self._packer.run(self._run, "bcast", buffer, algorithm, "sum", root)
+            return _run_packed(self._run, "bcast", buffer, algorithm, "sum", root)
         return self._run("bcast", buffer, algorithm, "sum", root)
 
     def start_bcast(self, buffer: Array, root: int = 0, *, algorithm: AlgorithmLike = "auto") -> Work:
@@ -663,7 +668,7 @@ class World(WorldGuesses):
             `buffer`.
         """
         if isinstance(buffer, CONTAINERS):
-            return self._packer.run(self._run, "gossip", buffer, self._round_of(algorithm, round))
+            return _run_packed(self._run, "gossip", buffer, self._round_of(algorithm, round))
         return self._run("gossip", buffer, self._round_of(algorithm, round))
 
     def start_gossip(
@@ -738,13 +743,6 @@ class World(WorldGuesses):
         return self._bound(
             collective, buffer, algorithm, op, root, counts, received, received_counts, kept=True, engine=engine
         )
-
-    @cached_property
-    def _packer(self) -> "Packer":
-        """Return what makes this world's calls on lists, tuples and dicts of arrays."""
-        from mpitrain.base.packing import Packer
-
-        return Packer()
 
     def _run(self, collective: str, *arguments: Any) -> Any:
         """Bind and run once; the arguments are those of `_bound`, by position."""

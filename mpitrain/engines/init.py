@@ -6,6 +6,7 @@ import sys
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 from mpitrain.engines.child_world import child_world, expect_children
 from mpitrain.errors import UsageError
@@ -13,18 +14,24 @@ from mpitrain.launch.environment import environment_rank, forget_launcher, rank_
 from mpitrain.launch.lifeline import tell
 from mpitrain.world import World
 
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+    from mpitrain.engines.mpi.world import MPIWorld
+
 own_world: Callable[[], World] | None = None
 """While virtual ranks run a program that was written for real ones: gives each its own."""
 
 
 def init(
+    comm: "MPI.Intracomm | str | None" = None,
     engine: str = "auto",
     *,
     stall_warn: float = 30.0,
     stall_abort: float | None = None,
     tuning: str | Path | None = None,
 ) -> World:
-    """Join the job, and return this process's world.
+    """Join the job, and return this process's world; or return a guest world of a communicator's ranks. Collective.
 
     Under a launcher (mpirun, srun) the world has all ranks. Else it has one, and MPI does not start. BLAS is limited to
     the cores that a rank has.
@@ -36,10 +43,14 @@ def init(
     MPITRAIN_RECORD names a folder for the last 1,000 calls of each rank, which `mpitrain autopsy` compares if the job
     dies.
 
+    A guest does none of this: the job, its signals, its threads and the end of MPI stay with your program. It sends on
+    duplicates of `comm`, which `close` frees.
+
         >>> mpitrain.init("solo").size  # mpitrain.init() under mpirun: all ranks
         1
 
     Args:
+        comm: an intracommunicator of mpi4py, for a guest. A string in this place is the `engine`.
         engine: "mpi" for messages, "shared" for memory that the ranks of one node share, "plain" for the slow and
             readable engines/plain.py, "solo" for one process without MPI, or "auto".
         stall_warn: seconds that a rank waits in one call before a report says who is missing and where every rank is.
@@ -49,12 +60,19 @@ def init(
 
     Raises:
         UsageError: no MPI library can be loaded, the launcher belongs to another one, or (on all ranks) the tuning file
-            cannot be used.
+            or the communicator cannot be used.
     """
-    if own_world is not None:
+    if isinstance(comm, str):
+        engine, comm = comm, None
+    if own_world is not None and comm is None:
         return own_world()
     if engine not in ("auto", "mpi", "shared", "plain", "solo"):
         raise ValueError(f"engine {engine!r}: expected auto, mpi, shared, plain or solo")
+    if comm is not None:
+        if engine == "solo" or stall_abort is not None:
+            option = "engine solo" if engine == "solo" else "stall_abort"
+            raise UsageError(f"init(comm): {option} does not apply to a guest: omit it, or the communicator")
+        return _guest_world(comm, engine, tuning)
     if engine != "solo" and rank_above(os.environ):
         if (of_child := child_world()) is not None:
             return of_child
@@ -90,7 +108,6 @@ def init(
     from mpitrain.engines.mpi.nodes import gather_on_host
     from mpitrain.engines.mpi.start import before_finalize
     from mpitrain.engines.mpi.watchdog import watch
-    from mpitrain.engines.mpi.world import MPIWorld
     from mpitrain.engines.watch.endings import (
         end_job_on_failure,
         end_waits_on_interrupt,
@@ -99,11 +116,7 @@ def init(
     )
     from mpitrain.engines.watch.recorder import RECORDER
 
-    kind = MPIWorld
-    if engine == "plain":
-        from mpitrain.engines.mpi.plain_world import PlainWorld
-
-        kind = PlainWorld
+    kind = _class_of(engine)
     with starting.starting(launched if LOADING.is_set() else None):  # if MPI has started early, the ranks meet here
         world = kind.of_job(engine, tuning)
     LOADING.clear()
@@ -122,6 +135,42 @@ def init(
         RECORDER.keep(Path(folder), world.rank, world.size, world)
     world.progress.tally.count_anew()
     return world
+
+
+def _class_of(engine: str) -> "type[MPIWorld]":
+    """Return the class of the real worlds with this engine. Importing it starts MPI."""
+    if engine == "plain":
+        from mpitrain.engines.mpi.plain_world import PlainWorld
+
+        return PlainWorld
+    from mpitrain.engines.mpi.world import MPIWorld
+
+    return MPIWorld
+
+
+def _guest_world(comm: Any, engine: str, tuning: str | Path | None) -> World:
+    """Return a world of a communicator's ranks, real or virtual, and change nothing else in the process. Collective."""
+    comm = _intracommunicator(comm)
+    of_virtual_ranks = getattr(comm, "new_world", None)
+    world: World = of_virtual_ranks() if of_virtual_ranks else _class_of(engine).of_communicator(comm, engine, tuning)
+    world.is_guest = True
+    return world
+
+
+def _intracommunicator(comm: Any) -> Any:
+    """Return `comm` as a plain `MPI.Intracomm`, without what a subclass adds. Raise `UsageError` if it is none."""
+    mpi = sys.modules.get("mpi4py.MPI")  # an import would start MPI; whoever has a communicator has imported it
+    if mpi is None or not isinstance(comm, mpi.Comm):
+        fault = f"found {type(comm).__name__}: expected a communicator of mpi4py, such as MPI.COMM_WORLD"
+    elif comm == mpi.COMM_NULL:
+        fault = "the communicator is COMM_NULL, or was freed: call this only on the ranks that belong to one"
+    elif not mpi.Is_initialized() or mpi.Is_finalized():
+        fault = "MPI is not running: call this between MPI.Init and MPI.Finalize"
+    elif comm.Is_inter():
+        fault = "found an intercommunicator: expected an intracommunicator, such as comm.Merge()"
+    else:
+        return mpi.Intracomm(comm)
+    raise UsageError(f"init(comm): {fault}")
 
 
 def _as_uncaught(check: Callable[[], None]) -> None:

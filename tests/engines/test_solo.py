@@ -99,9 +99,23 @@ FAULTS = {
         lambda w: w.bcast(b"abc"), ValueError, "bcast: a read-only buffer: expected a writable one",
     ),
     "no array": (
-        lambda w: w.bcast([1, 2]), TypeError,
+        lambda w: w.scan([1, 2]), TypeError,
         "expected an array (NumPy, CuPy, or an object with the buffer protocol, __array_interface__, DLPack or "
         "__cuda_array_interface__), found list; make one with numpy.asarray",
+    ),
+    "a number among arrays": (
+        lambda w: w.allreduce({"weight": np.ones(2), "bias": 0.5}), TypeError,
+        "allreduce: item 'bias': expected an array (NumPy, CuPy, or an object with the buffer protocol, "
+        "__array_interface__, DLPack or __cuda_array_interface__), found float; make one with numpy.asarray",
+    ),
+    "read-only among arrays": (
+        lambda w: w.bcast([np.ones(2), np.broadcast_to(1.0, 3)]), ValueError,
+        "bcast: item 1 is read-only: expected a writable array",
+    ),
+    "keys without an order": (
+        lambda w: w.gossip({1: np.ones(2), "b": np.ones(2)}), TypeError,
+        "gossip: a dict whose keys cannot be sorted, so ranks may order them differently: expected keys such as "
+        "names, or a list of its values",
     ),
     "the library": (
         lambda w: w.allreduce(np.ones(3), algorithm=LIBRARY), ScheduleError,

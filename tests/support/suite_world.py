@@ -1,5 +1,8 @@
 """A world beyond collectives: messages, splitting, plans, events, background work."""
 
+from functools import partial
+
+import ml_dtypes
 import numpy as np
 import pytest
 from cases import THE_LIBRARY
@@ -258,3 +261,63 @@ def test_what_was_started_moves_on_while_a_rank_waits_for_a_window(world):
         window.fetch_add(1, 0)
     world.barrier()
     window.free()
+
+
+LARGE = 20_000
+"""So many float32 travel in place."""
+
+
+def many_arrays(rank):
+    """Return arrays of all sorts in nested containers, and as a list. Odd ranks order and store them differently."""
+    draw = partial(np.random.default_rng(rank).integers, 0, 100)
+    order = "F" if rank % 2 else "C"
+    arrays = [
+        draw((3, 4)).astype("f4", order), draw(5).astype("f8"), np.array(draw(), "f4"), np.zeros((0, 3), "f4"),
+        draw(14).astype("f4")[::2], draw(LARGE).astype("f4"), draw((LARGE // 4, 4)).astype("f4", order),
+        draw(2).astype("c8"),
+    ]  # fmt: skip
+    items = [("a", arrays[0]), ("b", [arrays[1], (arrays[2], {})]), ("c", dict(enumerate(arrays[3:])))]
+    return dict(items[::-1] if rank % 2 else items), arrays
+
+
+@pytest.mark.parametrize("algorithm", ["auto", "ring", "tree"])
+def test_all_arrays_of_a_container_are_summed_in_place(world, algorithm):
+    container, arrays = many_arrays(world.rank)
+    assert world.allreduce(container, algorithm=algorithm) is container
+    for array, *of_ranks in zip(arrays, *(many_arrays(rank)[1] for rank in range(world.size)), strict=True):
+        assert np.array_equal(array, sum(of_ranks))
+
+
+def test_a_container_is_broadcast(world):
+    container, arrays = many_arrays(world.rank)
+    assert world.bcast(buffer=container, root=world.size - 1) is container
+    assert all(map(np.array_equal, arrays, many_arrays(world.size - 1)[1]))
+
+
+def test_a_container_gossips_as_each_of_its_arrays(world):
+    container, arrays = many_arrays(world.rank)
+    del container["c"][4]  # gossip takes real numbers
+    expected = [world.gossip(array.copy(), 1) for array in arrays[:-1]]
+    assert world.gossip(container, 1) is container
+    assert all(map(np.array_equal, arrays, expected))
+
+
+def test_small_arrays_travel_in_one_call_for_each_type(world):
+    arrays = [np.full(3, world.rank, dtype) for dtype in ("f4", "i8", ml_dtypes.bfloat16) * 30] + [np.ones(LARGE, "f4")]
+    heard = []
+    end = world.observe(lambda event: heard.append((event.operation.dtype, event.operation.count)))
+    world.allreduce(tuple(arrays), "max")
+    assert world.allreduce([]) == [] and world.bcast({"empty": ()}) == {"empty": ()}
+    end()
+    assert sorted(heard) == [("bfloat16", 90), ("float32", 90), ("float32", LARGE), ("int64", 90)]
+    assert all((array == world.size - 1).all() for array in arrays[:-1])
+
+
+@pytest.mark.parametrize("count", [6, 2 * LARGE])
+def test_arrays_that_share_memory_are_summed_once(world, count):
+    """As tied weights do. On rank 1 they share none."""
+    whole = np.ones(count, "f4")
+    arrays = [whole, whole, whole[count // 2 :], whole.reshape(2, -1).T, whole[:1]]
+    if world.rank == 1:
+        arrays = [array.copy() for array in arrays]
+    assert all((array == world.size).all() for array in world.allreduce(arrays))

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from mpitrain.base.messages.sizes import KIB, format_size
 from mpitrain.collectives.algorithm import KINDS, Algorithm
-from mpitrain.collectives.catalogue import LIBRARY, find, full_name
+from mpitrain.collectives.catalogue import LIBRARY, collectives_of, find, full_name
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.scheduled_world import SHARED, ScheduledWorld
 from mpitrain.errors import ScheduleError
@@ -35,6 +35,11 @@ LARGEST = 1 << 30
 
 def algorithms_of(asked: Algorithms) -> dict[str, AlgorithmLike]:
     """By collective; those that are left to `auto` are missing. `ScheduleError` for a name that nothing has."""
+    if _is_gossip(asked):
+        raise ScheduleError(
+            "gossip is no collective of MPI, so a communicator has none: use world = mpitrain.init(comm), and then "
+            "world.gossip(weights, step)"
+        )
     if isinstance(asked, Algorithm):
         return {asked.collective: asked}
     if isinstance(asked, str):
@@ -45,6 +50,15 @@ def algorithms_of(asked: Algorithms) -> dict[str, AlgorithmLike]:
         if isinstance(algorithm, str) and algorithm != AUTO:
             find(collective, algorithm)
     return {collective: algorithm for collective, algorithm in asked.items() if algorithm != AUTO}
+
+
+def _is_gossip(asked: Algorithms) -> bool:
+    """Return True if gossip is asked for: by that word, or by an algorithm that no other collective has."""
+    if isinstance(asked, str):
+        return asked == "gossip" or collectives_of(asked) == ["gossip"]
+    if isinstance(asked, Algorithm):
+        return asked.collective == "gossip"
+    return "gossip" in (*asked, *asked.values())
 
 
 def _all_that_have(name: str) -> dict[str, AlgorithmLike]:

@@ -36,6 +36,7 @@ class DeviceWorld(World):
         self.rank, self.size, self.crowded, self.tuning = host.rank, host.size, host.crowded, host.tuning
         self.node, self.node_rank, self.node_size = host.node, host.node_rank, host.node_size
         self.engine, self.engines = self.devices.engine, self.devices.engines
+        self.is_guest = host.is_guest
         self.orders_messages = self.devices.orders_messages
         self._messages = DeviceMessages(host, xp, direct=self.engine == "cuda_aware")
 

@@ -24,8 +24,6 @@ from mpitrain.launch.wrong_launcher import WrongLauncher, wrong_launcher
 
 launched = environment_rank(os.environ)
 CROWDED = is_crowded(ranks_on_host(os.environ))
-if CROWDED:
-    os.environ.setdefault("OMPI_MCA_mpi_yield_when_idle", "1")  # more ranks than cores: let the others run
 
 FINALIZED_HERE = "mpi4py.MPI" not in sys.modules  # else mpi4py does so by itself, whatever we tell it now
 mpi4py.rc.initialize = mpi4py.rc.finalize = False
@@ -46,6 +44,8 @@ if not MPI.Is_initialized():
     trap = wrong_launcher(os.environ, MPI.Get_library_version(), None)
     if trap:
         raise WrongLauncher(trap, agreed=True)
+    if CROWDED:
+        os.environ.setdefault("OMPI_MCA_mpi_yield_when_idle", "1")  # more ranks than cores: let the others run
     one_host = launched is None or launched.size == ranks_on_host(os.environ)
     os.environ.update(settings_of_wheel(loaded_file(), os.environ, one_host))
     with warnings.catch_warnings():

@@ -13,13 +13,14 @@ from weakref import WeakMethod
 
 import numpy as np
 
+from mpitrain.base.array import namespace
 from mpitrain.base.process.children import disable, in_children
 from mpitrain.collectives.algorithm import KINDS, Algorithm, Opaque
 from mpitrain.collectives.catalogue import LIBRARY
 from mpitrain.engines.agreement import rows
 from mpitrain.engines.arguments import outcome_of, spelled_out, with_plain_arrays
 from mpitrain.engines.buffers import flat
-from mpitrain.engines.cache import CallCache, Entry, key_of
+from mpitrain.engines.cache import CallCache, Entry, is_on_container, key_of
 from mpitrain.engines.call import Call
 from mpitrain.engines.check import wanted
 from mpitrain.engines.execute import BoundStep, StagedPlan
@@ -66,6 +67,9 @@ CACHED = (
     *(verb + name for name in KINDS if name != "gossip" for verb in ("", "start_")),
 )  # fmt: skip
 """The methods that go straight to the cache of calls."""
+
+THROUGH_HOST = ("allreduce", "bcast", "gossip")
+"""The calls that also take CuPy's arrays, by a copy. For other calls, and for speed, there is `reach_devices`."""
 
 
 class MPIWorld(ScheduledWorld):
@@ -137,6 +141,16 @@ class MPIWorld(ScheduledWorld):
         job = MPI.Intracomm(MPI.COMM_WORLD)
         return cls(job, clock_offset(job), engine, agreed_tables(job, tuning))
 
+    @classmethod
+    def of_communicator(cls, comm: MPI.Intracomm, engine: str = "auto", tuning: File = None) -> "MPIWorld":
+        """Return a world of the ranks of a program's communicator, on which it sends no message. Collective."""
+        with WORKS.blocked():
+            own = MPI.Intracomm(comm.Split(0, comm.Get_rank()))  # the clock's messages must not meet the program's
+            try:
+                return cls(own, clock_offset(own), engine, agreed_tables(own, tuning))
+            finally:
+                own.Free()
+
     @property
     def library_comm(self) -> MPI.Intracomm:
         """These ranks, for calls of the MPI library's own collectives."""
@@ -174,7 +188,8 @@ class MPIWorld(ScheduledWorld):
             return [buffer]
         if self.shared is None:
             raise UsageError(
-                f"shared memory: expected {self.size} ranks on one node, and engine auto or shared; the engine is mpi",
+                f"shared memory: expected {self.size} ranks on one node, and engine auto or shared; the engine is "
+                f"{self.engine}",
                 agreed=True,
             )
         position = arena.position_of(buffer)
@@ -237,8 +252,9 @@ class MPIWorld(ScheduledWorld):
             part = self._talk.Split(MPI.UNDEFINED if color is None else color, key)
         if part == MPI.COMM_NULL:
             return None
-        world = MPIWorld(MPI.Intracomm(part), self._clock_offset, self._engine_asked, self.tuning.tables)
+        world = type(self)(MPI.Intracomm(part), self._clock_offset, self._engine_asked, self.tuning.tables)
         part.Free()
+        world.is_guest = self.is_guest
         world._node_rank_in_job = self.node_rank if self._node_rank_in_job is None else self._node_rank_in_job
         return world
 
@@ -305,9 +321,15 @@ class MPIWorld(ScheduledWorld):
 
     def _first_call(self, key: Hashable, arrays: list[np.ndarray], given: tuple[Any, ...], named: Any) -> Any:
         """Make a call that the cache does not know, and remember it."""
+        if is_on_container(given, named):  # the cache then gets each of the calls that this makes
+            return getattr(World, given[0])(self, *given[1:], **named)
         started, collective, arguments = spelled_out(given[0], given[1:], named)
         if (plain := with_plain_arrays(arguments)) is not arguments:
             return (self._start if started else self._run)(collective, *plain)
+        if namespace(arguments[0]) is not np and collective in THROUGH_HOST and not started:
+            array = flat(collective, arguments[0])
+            array.set(self._run(collective, array.get(), *arguments[1:]))
+            return arguments[0]
         plan = self._bound(collective, *arguments, started=started)
         result = plan.start() if started else plan.run()
         self._remember(key, arrays, arguments, plan, started)

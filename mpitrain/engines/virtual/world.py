@@ -161,7 +161,9 @@ class VirtualWorld(ScheduledWorld):
         chosen = [rank for rank, (takes_part, other, _) in enumerate(table.tolist()) if takes_part and other == color]
         chosen.sort(key=lambda rank: (table[rank, 2], rank))
         members = [self.members[rank] for rank in chosen]
-        return VirtualWorld(self._job, self._job.group((self._context, part, color), members), chosen.index(self.rank))
+        world = VirtualWorld(self._job, self._job.group((self._context, part, color), members), chosen.index(self.rank))
+        world.is_guest = self.is_guest
+        return world
 
     def on_device(self, xp: ModuleType) -> "VirtualDeviceWorld":
         """Return the same world with `empty` on a device. That exchanges nothing, so times stay those of the CPU."""

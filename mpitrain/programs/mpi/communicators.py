@@ -69,6 +69,10 @@ class Intracomm(Messages, Collectives, MPI.Intracomm):
         place.calls = Calls(place.world, made, algorithms)
         return made
 
+    def new_world(self) -> VirtualWorld:
+        """Return another world of these ranks, for `mpitrain.init(comm)`. Collective."""
+        return place_of(self).anew()
+
     def explain(self, collective: str | None = None, nbytes: int = 0) -> Any:
         choices = place_of(self).calls.choices
         return "\n".join(choices.told()) if collective is None else choices.explained(collective, nbytes)

@@ -1,0 +1,91 @@
+"""`mpitrain.init(comm)` gives a guest, also on virtual ranks. tests/mpi/test_guest.py has its calls on real ones."""
+
+import numpy as np
+import pytest
+from deadlines import LIMIT
+
+import mpitrain
+from mpitrain.errors import UsageError
+
+
+@pytest.mark.parametrize("ranks", [1, 2, 3, 5, 8])
+def test_two_guests_work_side_by_side_on_virtual_ranks(ranks):
+    def program(comm):
+        with mpitrain.init(comm) as whole, mpitrain.init(comm.Split(comm.rank % 2)) as part:
+            work = whole.start_allreduce(np.ones(1))
+            sums = part.allreduce({"ranks": np.array([comm.rank])}, algorithm="ring")
+            assert part.split(0).is_guest and not mpitrain.init().is_guest
+            sums["all"] = work.wait()
+        return sums["ranks"].item(), sums["all"].item(), comm.allreduce(1)  # to close a guest leaves `comm` open
+
+    assert mpitrain.on_ranks(program, ranks) == [(sum(range(r % 2, ranks, 2)), ranks, ranks) for r in range(ranks)]
+
+
+@pytest.mark.parametrize(
+    ("call", "text"),
+    [
+        (
+            lambda comm: mpitrain.init(comm.Create(comm.group.Excl([0]))),
+            "the communicator is COMM_NULL, or was freed: call this only on the ranks that belong to one",
+        ),
+        (lambda comm: mpitrain.init(3), "found int: expected a communicator of mpi4py, such as MPI.COMM_WORLD"),
+        (
+            lambda comm: mpitrain.init(comm, "solo"),
+            "engine solo does not apply to a guest: omit it, or the communicator",
+        ),
+        (
+            lambda comm: mpitrain.init(comm, stall_abort=5),
+            "stall_abort does not apply to a guest: omit it, or the communicator",
+        ),
+    ],
+)
+def test_what_makes_no_guest_is_refused(call, text):
+    def program(comm):
+        with pytest.raises(UsageError) as raised:
+            call(comm)
+        return str(raised.value)
+
+    assert mpitrain.on_ranks(program, 1) == [f"init(comm): {text}"]
+
+
+HOST = """
+import gc, os, signal, sys, threading
+import mpi4py
+mpi4py.rc(initialize=False, finalize=False)
+import numpy as np
+from mpi4py import MPI
+from threadpoolctl import threadpool_info
+import mpitrain
+from mpitrain import data, models, nn
+
+def state():
+    handlers = [signal.getsignal(number) for number in signal.valid_signals()], signal.set_wakeup_fd(-1)
+    hooks = sys.excepthook, threading.excepthook, sys.breakpointhook, sys.unraisablehook
+    return handlers, hooks, dict(os.environ), os.sched_getaffinity(0), threadpool_info()
+
+try:
+    mpitrain.init(MPI.COMM_WORLD)
+except mpitrain.UsageError as error:
+    assert "MPI is not running" in str(error) and not MPI.Is_initialized()
+MPI.Init_thread()
+comm, before = MPI.COMM_WORLD, state()
+world = mpitrain.init(comm.Split(comm.rank % 2))
+world.gossip([np.ones(3)], 0)
+assert threading.active_count() == 1
+rows = [(np.float32([at, 1]), at % 2) for at in range(16)]
+trainer = mpitrain.Trainer(world, nn.Linear(2, 2), models.CLASSES, data.from_dataset(rows), lr=0.01, global_batch=4)
+trainer.step()
+assert state() == before
+comm.Barrier()
+MPI.Finalize()  # with the world still open
+del trainer, world
+gc.collect()
+print("done")
+"""
+
+
+@pytest.mark.jobs
+def test_a_guest_leaves_the_process_and_the_end_of_mpi_to_the_program(launch):
+    job = launch(3, "-c", HOST)
+    out, errors = job.communicate(timeout=LIMIT)
+    assert (job.returncode, out.count("done"), errors) == (0, 3, "")
