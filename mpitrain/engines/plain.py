@@ -5,7 +5,7 @@ is the definition: all other engines give the same bits, and the tests hold them
 
     mpirun -n 8 python -m mpitrain --algorithm ring --engine plain
 
-trains through this file. To see each message, put `print(comm.rank, send, values)` or `breakpoint()` before `Isend`.
+trains through this file. To see each message, put `print(send.peer, values)` or `breakpoint()` before `Isend`.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -19,20 +19,22 @@ from mpitrain.collectives.steps import INPUT, LEFT, OUTPUT, SCRATCH, Chunks, Cop
 from mpitrain.engines.chunks import cuts_of, even_lengths, scratch_cuts
 
 Memory = dict[Chunks, np.ndarray]  # for each range of chunks that a program names, a view of its numbers
-Op = Callable[..., object]  # op(left, right, out=...), such as np.add
+Combiner = Callable[..., object]  # op(left, right, out=...), such as np.add
 
 
-def run(schedule: Schedule, data: np.ndarray, comm: MPI.Comm, op: Op = np.add) -> np.ndarray:
+def run(schedule: Schedule, data: np.ndarray, comm: MPI.Comm, op: Combiner = np.add) -> np.ndarray:
     """Return this rank's output of a schedule, such as `ring.allreduce.schedule(comm.size)`, on mpi4py's `comm`."""
+    if schedule.algorithm.collective == "alltoall" and data.size % comm.size:
+        raise ValueError(f"alltoall: {data.size} elements: expected a multiple of the {comm.size} ranks")
     program = schedule.program(comm.rank)
     output = data.flatten()
     memory = lay_out(program, data.ravel(), output, dict.fromkeys(Space, even_lengths(data.size, schedule.chunks)))
-    for requests in execute(program, memory, comm, op):
+    for requests in execute(program, memory, comm, op, tag=0):
         MPI.Request.Waitall(requests)
     return output
 
 
-def execute(program: Program, memory: Memory, comm: MPI.Comm, op: Op, tag: int = 0) -> Iterator[list[MPI.Request]]:
+def execute(program: Program, memory: Memory, comm: MPI.Comm, op: Combiner, tag: int) -> Iterator[list[MPI.Request]]:
     """Take one rank's steps. Yield the requests of each: the caller waits for them, and may do other work meanwhile."""
     for step in program:
         # All messages of a step travel at once. They arrive in new arrays, so sends see the values from before.
@@ -64,13 +66,14 @@ def execute(program: Program, memory: Memory, comm: MPI.Comm, op: Op, tag: int =
 def lay_out(program: Program, given: np.ndarray, output: np.ndarray, lengths: Mapping[Space, Sequence[int]]) -> Memory:
     """Find a program's chunks in the flat arrays `given` and `output`, and in new scratch. `lengths` count elements."""
     named = [chunks for step in program for chunks in step.named]
+    used = max((stop for space, _, stop in named if space is SCRATCH), default=0)
     cuts = {space: cuts_of(lengths[space]) for space in (INPUT, OUTPUT)}
-    cuts[SCRATCH] = scratch_cuts(lengths[SCRATCH], max((at.stop for at in named if at.space is SCRATCH), default=0))
+    cuts[SCRATCH] = scratch_cuts(lengths[SCRATCH], used)
     arrays = {INPUT: given, OUTPUT: output, SCRATCH: np.empty(cuts[SCRATCH][-1], output.dtype)}
-    return {at: arrays[at.space][cuts[at.space][at.start] : cuts[at.space][at.stop]] for at in named}
+    return {space[start:stop]: arrays[space][cuts[space][start] : cuts[space][stop]] for space, start, stop in named}
 
 
-def combine(own: np.ndarray, incoming: np.ndarray, op: Op, side: Side) -> None:
+def combine(own: np.ndarray, incoming: np.ndarray, op: Combiner, side: Side) -> None:
     """Reduce `incoming` into `own`. The side matters to an operation that does not commute."""
     left, right = (incoming, own) if side is LEFT else (own, incoming)
     op(left, right, out=own)

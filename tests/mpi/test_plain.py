@@ -1,6 +1,8 @@
 """engines/plain.py defines what a schedule computes: NumPy agrees with it, and every engine gives its bits."""
 
 import ast
+import inspect
+import re
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -14,6 +16,7 @@ from mpi4py import MPI
 import mpitrain.ops.emulated as xp
 from mpitrain import virtual
 from mpitrain.base.array import to_host
+from mpitrain.collectives import ring
 from mpitrain.collectives.algorithm import KINDS, collective, whole
 from mpitrain.collectives.catalogue import CATALOGUE, LIBRARY, find
 from mpitrain.collectives.mixing import push
@@ -31,6 +34,7 @@ from mpitrain.training.command.config import Config
 pytestmark = pytest.mark.mpi
 
 COMM = MPI.COMM_WORLD
+ROOT = Path(__file__).parents[2]
 
 
 @pytest.fixture(scope="module")
@@ -56,6 +60,22 @@ def test_the_definition_is_short_and_needs_no_other_engine():
     vocabulary = {"mpitrain.collectives.schedule", "mpitrain.collectives.steps", "mpitrain.engines.chunks"}
     assert {name for name in imported if name.startswith("mpitrain")} <= vocabulary
     assert len(text.splitlines()) <= 100
+
+
+def test_the_architecture_quotes_the_code_and_its_allreduce_runs(capsys):
+    page = (ROOT / "docs/explanation/architecture.md").read_text(encoding="utf-8")
+    of_ring, of_engine, program = re.findall(r"(?s)```py\w*\n(.*?)```", page)
+    for quoted, module in ((of_ring, ring), (of_engine, definition)):
+        lines = map(str.strip, inspect.getsource(module).splitlines())
+        assert all(line.strip() in lines for line in quoted.splitlines())  # in this order
+    exec(program, {})
+    assert capsys.readouterr().out == f"{np.arange(5.0) * COMM.size}\n"
+
+
+@pytest.mark.skipif(COMM.size == 1, reason="one block is always equal")
+def test_the_definition_alone_refuses_an_alltoall_of_unequal_blocks():
+    with pytest.raises(ValueError, match=f"alltoall: 1 elements: expected a multiple of the {COMM.size} ranks"):
+        definition.run(find("alltoall", "pairwise").schedule(COMM.size), np.ones(1), COMM)
 
 
 @pytest.mark.parametrize("name", dict.fromkeys(name for name, _ in CALLED))
@@ -93,7 +113,7 @@ def algorithms_of(name):
     if "hierarchical" in found:
         found["hierarchical"] = find(name, "hierarchical(ranks_per_node=2)")
     if name == "allreduce":
-        found["custom"] = find(name, str(Path(__file__).parents[2] / "examples" / "own_algorithm.py"))
+        found["custom"] = find(name, str(ROOT / "examples" / "own_algorithm.py"))
     return found | ({"custom": lopsided} if name == "gossip" else {})
 
 
@@ -191,6 +211,13 @@ def test_auto_and_a_split_stay_in_the_definition(world, sent):
             assert part.explain("allreduce", nbytes).engine == "plain"
             assert (part.allreduce(np.ones(nbytes // 8)) == world.size).all()
     assert bool(sent) == (world.size > 1)
+
+
+def test_arrays_of_a_device_pass_through_the_definition(world, sent):
+    with reach_devices(world, find_device("emulated")) as devices:
+        sent.clear()
+        assert (to_host(devices.allreduce(xp.ones(100), algorithm="ring")) == world.size).all()
+    assert COMM.allreduce(sum(nbytes for _, nbytes in sent)) == 2 * (world.size - 1) * 800
 
 
 def test_the_librarys_collective_runs_only_by_its_name(world):
