@@ -50,7 +50,7 @@ def test_the_examples_run_after_make_train(tmp_path):
     summaries = [json.loads(path.read_text()) for path in tmp_path.glob("runs/*/summary.json")]
     assert {(one["ranks"], one["test_accuracy"] > 0.7) for one in summaries} == {(8, True)}
     assert {"circle", "ring", "binomial_tree"} < {one["algorithm"] for one in summaries}
-    assert "Model" in {one["model"] for one in summaries}
+    assert printed.count("3.5") >= 16 and "step 400: loss of rank 0" in printed
 
 
 def without_decimals(text):

@@ -327,7 +327,7 @@ class MPIWorld(ScheduledWorld):
         if (plain := with_plain_arrays(arguments)) is not arguments:
             return (self._start if started else self._run)(collective, *plain)
         if namespace(arguments[0]) is not np and collective in THROUGH_HOST and not started:
-            array = flat(collective, arguments[0])
+            array: Array = flat(collective, arguments[0])
             array.set(self._run(collective, array.get(), *arguments[1:]))
             return arguments[0]
         plan = self._bound(collective, *arguments, started=started)
