@@ -9,8 +9,8 @@ The paper's momentum of 0.9 overshoots in the first rounds, and coasts on when t
 is 1, and the rest suits the round r and the number k of replicas. `peak` is the schedule's highest rate so far.
 
     full       = 1 - 1 / min(r^(2/3), k, 10)                grows as far as the mean of k changes bears it
-    momentum   = full * min(1, 8 * lr / peak)               fades when local steps can no longer undo an overshoot
-    boost      = min(k^2, 6, max(1, 60 / r))                a run of few rounds must still learn in its last ones
+    momentum   = full * min(1, 12 * lr / peak)              fades when local steps can no longer undo an overshoot
+    boost      = min(k^2, 8, max(1, 100 / r - 1))           a run of few rounds must still learn in its last ones
     local rate = min(boost * lr, (1 - full / 2) * peak)     long rounds do not bear a high momentum at the peak rate
 
 So no step has more than the schedule's peak rate, and one replica trains as it would without DiLoCo. The constants are
@@ -245,9 +245,9 @@ def adapted_settings(lr: float, peak_lr: float, number: int, replicas: float) ->
         replicas: The number of replicas, 1 or more. With unequal weights, 1 over the sum of their squared shares.
     """
     full = 1 - 1 / min(math.pow(number, 2 / 3), replicas, 10)
-    boost = min(replicas**2, 6, max(1, 60 / number))
+    boost = min(replicas**2, 8, max(1, 100 / number - 1))
     peak_lr = max(lr, peak_lr)
-    fading = min(1, 8 * lr / peak_lr) if peak_lr else 0
+    fading = min(1, 12 * lr / peak_lr) if peak_lr else 0
     return Settings(min(boost * lr, (1 - full / 2) * peak_lr), 1.0, fading * full)
 
 

@@ -120,6 +120,21 @@ def streaming_diloco(x, inner):
     return x
 
 
+def adapted_diloco(x, inner):
+    """The default, by the formulas at the top of diloco.py. The rates here are too near their peak for a fading."""
+    start, velocity = x[0].copy(), np.zeros(x.shape[1])
+    for step in range(STEPS):
+        momentum = 1 - max(1, np.ceil(step / 4)) ** (-2 / 3)
+        local_rate = (1 - momentum / 2) * max(map(rate, range(step + 1)))
+        sent, x = x, x - inner(x, gradient(x), step) * local_rate / rate(step)
+        if step and step % 4 == 0:
+            difference = start - sent.mean(axis=0)
+            velocity = momentum * velocity + difference
+            start -= difference + momentum * velocity
+            x += start - sent
+    return x
+
+
 OPTIONS = {
     local: {"strategy": "local(every=4)"},
     dpsgd: {"strategy": "dpsgd"},
@@ -128,7 +143,8 @@ OPTIONS = {
     tracking: {"strategy": "tracking(graph=ring)"},
     d2: {"strategy": "d2"},
     quasi_global: {"strategy": "quasi_global(graph=ring)"},
-    streaming_diloco: {"strategy": "diloco(every=4, fragments=2)"},
+    streaming_diloco: {"strategy": "diloco(every=4, fragments=2, momentum=0.9)"},
+    adapted_diloco: {"strategy": "diloco(every=4, fragments=1)"},
 }
 OPTIMISERS = {"sgd": partial(SGD, momentum=BETA), "adamw": AdamW}
 
