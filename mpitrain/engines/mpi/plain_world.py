@@ -27,10 +27,10 @@ from mpitrain.world import Operation
 class ByteComm(MPI.Intracomm):
     """A communicator that also moves what MPI has no type or no count for: bfloat16, records, and 2 GiB or more."""
 
-    def Isend(self, values: Any, *envelope: int) -> MPI.Request:  # type: ignore[override]
+    def Isend(self, values: Any, *envelope: int) -> MPI.Request:
         return super().Isend(as_bytes(values), *envelope)
 
-    def Irecv(self, values: Any, *envelope: int) -> MPI.Request:  # type: ignore[override]
+    def Irecv(self, values: Any, *envelope: int) -> MPI.Request:
         return super().Irecv(as_bytes(values), *envelope)
 
 
