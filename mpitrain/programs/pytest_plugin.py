@@ -51,6 +51,7 @@ def numbers(text: str) -> list[int]:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "parallel(nprocs=3): a test of so many ranks, as in mpi-pytest")
+    config.addinivalue_line("markers", "points(number): what the test is worth in mpitrain teach grade --tests")
     if config.getoption("ranks") and not any(isinstance(one, OfRank) for one in config.pluginmanager.get_plugins()):
         if config.getoption("numprocesses", None):
             raise pytest.UsageError("--ranks: all ranks run in one process; expected no --numprocesses")

@@ -24,6 +24,8 @@ def write_fields(path):
 def write_submission(path):
     (path / "Ana").mkdir(parents=True)
     (path / "Ana/my_ring.py").write_bytes((ROOT / "docs/course/3_ring/solution.py").read_bytes())
+    (path / "Ana/my_sendrecv.py").write_bytes((ROOT / "docs/course/3_ring/solution_sendrecv.py").read_bytes())
+    (path / "Ana/heat.py").write_bytes((ROOT / "docs/course/assignments/heat/solution.py").read_bytes())
 
 
 def text(content):
@@ -41,5 +43,6 @@ INPUTS = {
     "sounds/": write_words,
     "news.conll": text("Anna B-PER\nleft O\nRome B-LOC\n\n" * 20),
     "submissions": write_submission,
+    "test_heat.py": text((ROOT / "docs/course/assignments/heat/test_heat.py").read_text()),
     "questions.txt": text("Why?\nWho?\n"),
 }

@@ -8,7 +8,7 @@ to its right neighbour, and receives another one from its left neighbour:
     yield Step(send=[Send(right, 5)], recv=[Reduce(left, 4)])      add what comes to chunk 4
     yield Step(send=[Send(right, 5)], recv=[Copy(left, 4)])        replace chunk 4 by what comes
 
-What a rank sends is what the chunk was before the step.
+What a rank sends is what the chunk was before the step. Chunk r + 1, or another, may take the place of chunk r below.
 """
 
 from mpitrain.collectives.algorithm import collective, per_rank

@@ -18,7 +18,7 @@ Record = dict[str, Any]
 COLOURS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#8a6d3b")
 """Okabe and Ito's, told apart by colour-blind eyes too; the last two are darker than theirs."""
 
-LINES = {"shared": "-", "mpi": "--"}
+LINES = {"shared": "-", "mpi": "--", "predicted": ":"}
 MARKS = "osD^vPX"
 INK, FAINT = "#222222", "#8a8a8a"
 LABELLED = 12

@@ -40,8 +40,8 @@ def run_measured(call: Callable[[Any, CallWatch], Any], size: int, path: str, me
     """
     watches = [CallWatch(path) for _ in range(size)]
 
-    def main(comm: Any) -> tuple[Any, int, float]:
-        return call(comm, watches[comm.rank]), here().nbytes, float(here().now())
+    def main(comm: Any) -> tuple[Any, int, int, float]:
+        return call(comm, watches[comm.rank]), here().messages, here().nbytes, float(here().now())
 
     def trace(frame: FrameType, event: str, argument: Any) -> Any:
         return watches[here().number].trace(frame, event, argument) if frame.f_code.co_filename == path else None
@@ -59,12 +59,14 @@ def run_measured(call: Callable[[Any, CallWatch], Any], size: int, path: str, me
             f"{_at(lost.send.site)}no rank receives what rank {lost.source} sends to rank {lost.target}"
         )
     ranks = []
-    for rank, (watch, (result, nbytes, seconds)) in enumerate(zip(watches, done.outcome.results, strict=True)):
+    for rank, (result, messages, nbytes, seconds) in enumerate(done.outcome.results):
+        watch = watches[rank]
         calls = {one: cost for one, cost in done.report.costs.items() if one.rank == rank}
         started = {one: cost for one, cost in calls.items() if not one.name.lower().startswith(LOOKING)}
         headers = PICKLE * sum(cost.messages for one, cost in calls.items() if one.name.islower())
         costs = {
             "bytes": (nbytes, *_dearest(started, "nbytes")),
+            "messages": (messages, *_dearest(started, "messages")),
             "calls": (sum(cost.calls for cost in started.values()), *_dearest(started, "calls")),
             "seconds": (seconds, *_dearest(calls, "seconds")),
             "memory": (watch.kept, watch.variables.get(watch.largest, (0, ""))[1], watch.largest),

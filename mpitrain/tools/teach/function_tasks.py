@@ -4,13 +4,12 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial
 from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
 from mpitrain.tools.teach.differences import alike, difference, shown
-from mpitrain.tools.teach.marking import RIGHT, Mark, counted, hinted, with_hint
+from mpitrain.tools.teach.marking import RIGHT, Mark, counted, faulty, hinted, over_cases, with_hint
 from mpitrain.tools.teach.submission import Answer, arrays, plain
 
 SLACK = 1.1
@@ -42,13 +41,14 @@ class Budget(NamedTuple):
     "growth" is the memory that it needs more on the most ranks than on `FEW`. Of "least calls" it may not make fewer.
     """
 
-    measure: Literal["bytes", "calls", "least calls", "memory", "growth", "seconds"]
+    measure: Literal["bytes", "messages", "calls", "least calls", "memory", "growth", "seconds"]
     enough: Callable[[Any], float]
     hint: str
 
 
 EXCESS = {
     "bytes": "sends {found:,.0f} bytes, most in this {name}: {enough:,.0f} are enough",
+    "messages": "sends {found} messages, most in this {name}: {enough} are enough",
     "calls": "makes {found} calls, most with this {name}: {enough} would do",
     "least calls": "makes only {found} of the {enough} calls that are expected",
     "memory": "keeps {found:,.0f} bytes at one time, most in `{name}`: {enough:,.0f} are enough",
@@ -88,16 +88,25 @@ class RankFunction:
 
     def mark(self, answer: Answer) -> Mark:
         cases = dict(zip(self.sizes, answer["cases"], strict=True))
-        excess = partial(self._excess, cases=cases)
-        for points, find in ((0, self._fault), (round(RIGHT * self.points, 1), excess)):
-            for size, case in cases.items():
-                if text := find(self.given(size), case["ranks"]):
-                    return Mark(self.name, points, self.points, text, printed=case["printed"])
+        sizes = sorted(self.sizes, key=lambda size: "fault" not in cases[size])  # an error tells more than a number
+        worst = over_cases([self._mark_case(size, cases) for size in sizes], sizes)
+        if worst.points < self.points:
+            return worst
         text = f"right on {', '.join(map(str, sorted(self.sizes)))} ranks"
         if self.budgets:
             ranks = cases[max(cases)]["ranks"]
             text += f"; on {len(ranks)}, a rank sends {max(rank['costs']['bytes'][0] for rank in ranks):,} bytes"
         return Mark(self.name, self.points, self.points, text)
+
+    def _mark_case(self, size: int, cases: Mapping[int, Answer]) -> Mark:
+        case, given = cases[size], self.given(size)
+        if "fault" in case:
+            return faulty(self, case)
+        if text := self._fault(given, case["ranks"]):
+            return Mark(self.name, 0, self.points, text, printed=case["printed"])
+        text = self._excess(given, case["ranks"], cases)
+        points = round(RIGHT * self.points, 1) if text else self.points
+        return Mark(self.name, points, self.points, text, printed=case["printed"])
 
     def _fault(self, given: Any, ranks: Sequence[Answer]) -> str:
         """Return where and why a case is wrong, with a hint; "" if it is right."""
@@ -144,7 +153,7 @@ class RankFunction:
         for budget in self.budgets if len(ranks) > 1 else ():
             if budget.measure != "growth":
                 text = _over_budget(budget, budget.enough(given), ranks)
-            elif len(ranks) == max(cases):
+            elif len(ranks) == max(cases) and "ranks" in cases[FEW]:
                 text = _growth(budget, budget.enough(given), ranks, cases[FEW]["ranks"])
             else:
                 continue

@@ -28,20 +28,20 @@ MOST_NAMED = 3
 
 
 class Graded(NamedTuple):
-    """A student's marks in one lesson; `file` is None if there was none to mark."""
+    """A student's marks in one `lesson`, or by the tests of that name; `file` is None if there was none to mark."""
 
     student: str
     file: str | None
-    lesson: int
+    lesson: float | str
     marks: Sequence[Mark]
 
     @property
     def points(self) -> float:
-        return round(sum(found.points for found in self.marks if not found.extra), 6)
+        return round(sum(found.points for found in self.marks if not found.extra), 2)
 
     @property
-    def most(self) -> int:
-        return sum(found.most for found in self.marks if not found.extra)
+    def most(self) -> float:
+        return round(sum(found.most for found in self.marks if not found.extra), 6)
 
     @property
     def reason(self) -> str:
@@ -73,19 +73,19 @@ def grade_folder(folder: Path, ignored: Collection[Path] = ()) -> list[Graded]:
     `ignored` files belong to no student. `UsageError` if there is no exercise at all.
     """
     students = files_by_student(folder, ignored)
-    lessons = {path: _lesson(path) for paths in students.values() for path in paths}
+    lessons = {path: lesson_or_0(path) for paths in students.values() for path in paths}
     exercises = [
         (student, path, lessons[path]) for student, paths in students.items() for path in paths if lessons[path]
     ]
     if not exercises:
         raise UsageError(f"{folder}: no exercises there: expected files such as {folder}/NAME/my_ring.py")
 
-    def graded(student: str, path: Path, lesson: int) -> Graded:
+    def graded(student: str, path: Path, lesson: float) -> Graded:
         return Graded(student, str(path), lesson, LESSONS[lesson].mark(path))
 
     with ThreadPoolExecutor(cores()) as pool:
         found = list(pool.map(graded, *zip(*exercises, strict=True)))
-    handed_in = {(one.student, one.lesson): None for one in found}
+    handed_in = {(student, lesson): None for student, _, lesson in exercises}
     ((usual, _),) = Counter(lesson for _, lesson in handed_in).most_common(1)
     found += [
         _missing(student, paths, usual) for student, paths in students.items() if (student, usual) not in handed_in
@@ -93,58 +93,66 @@ def grade_folder(folder: Path, ignored: Collection[Path] = ()) -> list[Graded]:
     return sorted(found, key=lambda one: (one.lesson, one.student.casefold()))
 
 
-def files_by_student(folder: Path, ignored: Collection[Path]) -> dict[str, list[Path]]:
-    """Return each student's files, without those that Macs, Jupyter and Python add."""
+def files_by_student(folder: Path, ignored: Collection[Path], modules: Sequence[str] = ()) -> dict[str, list[Path]]:
+    """Return each student's files, without those that Macs, Jupyter and Python add.
+
+    `modules` are the names of what they were to write, if that is no lesson's exercise.
+    """
     left_out = {path.resolve() for path in ignored}
     paths = [
         path
         for path in sorted(folder.rglob("*"))
-        if not any(part.startswith((".", "__")) for part in path.relative_to(folder).parts)
+        if not any(part.startswith((".", "__")) and part != "__init__.py" for part in path.relative_to(folder).parts)
         and path.resolve() not in left_out
     ]
-    return _students_in(folder, paths)
+    return _students_in(folder, paths, modules)
 
 
-def _students_in(folder: Path, paths: Sequence[Path]) -> dict[str, list[Path]]:
+def _students_in(folder: Path, paths: Sequence[Path], modules: Sequence[str]) -> dict[str, list[Path]]:
     """Return the students of a folder and their files. `paths` are all that lie below it."""
     below = {
         top: [path for path in paths if top in path.parents] for top in paths if top.parent == folder and top.is_dir()
     }
-    groups = {top: _students_in(top, inside) for top, inside in below.items()}
-    of_sections = any(_is_a_class(found, top) for top, found in groups.items())
+    groups = {top: _students_in(top, inside, modules) for top, inside in below.items()}
+    of_sections = any(_is_a_class(found, top, modules) for top, found in groups.items())
     students: dict[str, list[Path]] = {}
     for top, inside in below.items():
-        if of_sections and groups[top] and not _has_own_exercise(top, inside):
+        if of_sections and groups[top] and not _has_own_exercise(top, inside, modules):
             students |= {f"{top.name}/" * (len(below) > 1) + name: files for name, files in groups[top].items()}
         else:
             students[top.name] = [path for path in inside if not path.is_dir()]
     loose = [path for path in paths if path.parent == folder and not path.is_dir() and path.suffix not in NOBODYS]
-    for path in sorted(loose, key=lambda path: not _lesson(path)):
-        before, *rest = re.split("|".join(STEMS), path.name, flags=re.IGNORECASE)
+    for path in sorted(loose, key=lambda path: not lesson_or_0(path)):
+        before, *rest = re.split("|".join(modules or STEMS), path.name, flags=re.IGNORECASE)
         student = before.rstrip("_- ") if rest else ""
-        if not student and not _lesson(path):  # Ana.ipynb may lie beside Ana_my_ring.py
+        if not student and not lesson_or_0(path):  # Ana.ipynb may lie beside Ana_my_ring.py
             student = path.stem if path.stem in students else ""
         students.setdefault(student or path.name, []).append(path)
     return students
 
 
-def _is_a_class(students: Mapping[str, Sequence[Path]], folder: Path) -> bool:
+def _is_a_class(students: Mapping[str, Sequence[Path]], folder: Path, modules: Sequence[str]) -> bool:
     """Return whether `folder` holds several students: a single one has each lesson once, or in `folder` itself."""
-    working = [files for name, files in students.items() if not name.endswith((".py", ".ipynb")) and _work(files)]
-    lessons = {_lesson(path) for files in working for path in files} - {0}
+    named = [files for name, files in students.items() if not name.endswith((".py", ".ipynb"))]
+    working = [files for files in named if _work(files, modules)]
+    lessons = {lesson_or_0(path) for files in working for path in files} - {0}
     every = [path for files in students.values() for path in files]
-    return len(working) > max(1, len(lessons)) and not _has_own_exercise(folder, every)
+    return len(working) > max(1, len(lessons)) and not _has_own_exercise(folder, every, modules)
 
 
-def _work(files: Sequence[Path]) -> bool:
-    return any(path.suffix in (".py", ".ipynb") for path in files)
+def _work(files: Sequence[Path], modules: Sequence[str]) -> bool:
+    code = [path.name.lower() for path in files if path.suffix in (".py", ".ipynb")]
+    if modules:  # a project's folders of tests and plots are no further students
+        return any(module.lower() in name and not name.startswith("test_") for name in code for module in modules)
+    return bool(code)
 
 
-def _has_own_exercise(folder: Path, paths: Sequence[Path]) -> bool:
-    return any(path.parent == folder and path.name.lower().startswith(tuple(STEMS)) for path in paths)
+def _has_own_exercise(folder: Path, paths: Sequence[Path], modules: Sequence[str]) -> bool:
+    stems = tuple(stem.lower() for stem in modules or STEMS)
+    return any(path.parent == folder and path.name.lower().startswith(stems) for path in paths)
 
 
-def _lesson(path: Path) -> int:
+def lesson_or_0(path: Path) -> float:
     """Return the lesson whose exercise the file is; 0 if it is none."""
     try:
         return lesson_of(path) if path.suffix.lower() == ".py" else 0
@@ -152,15 +160,20 @@ def _lesson(path: Path) -> int:
         return 0
 
 
-def _missing(student: str, paths: Sequence[Path], lesson: int) -> Graded:
+def _missing(student: str, paths: Sequence[Path], lesson: float) -> Graded:
+    reason = not_marked(LESSONS[lesson].file, paths)
+    return Graded(student, None, lesson, [Mark(task.name, 0, task.points, reason) for task in LESSONS[lesson].tasks])
+
+
+def not_marked(wanted: str, paths: Sequence[Path]) -> str:
+    """Return the reason for a student who has these files, but not the one that is `wanted`."""
     names = ", ".join(
         [path.name + " (unreadable)" * (not path.exists()) for path in paths[:MOST_NAMED]]
         + ["..."] * (len(paths) > MOST_NAMED)
     )
     notebooks = bool(paths) and all(path.suffix == ".ipynb" for path in paths)
     found = f"only a notebook, {names}" if notebooks else names or "no file"
-    reason = f"not marked: expected {LESSONS[lesson].file}, found {found}"
-    return Graded(student, None, lesson, [Mark(task.name, 0, task.points, reason) for task in LESSONS[lesson].tasks])
+    return f"not marked: expected {wanted}, found {found}"
 
 
 def as_csv(found: Sequence[Graded]) -> str:
@@ -168,7 +181,7 @@ def as_csv(found: Sequence[Graded]) -> str:
     tasks = list(dict.fromkeys(own.task for one in found for own in one.marks))
     rows: list[Sequence[Any]] = [("student", "lesson", "points", "most", *tasks, "file", "reason")]
     for one in found:
-        points = {own.task: own.points for own in one.marks}
+        points = {own.task: round(own.points, 2) for own in one.marks}
         reason = one.reason.replace("\n", "; ")
         rows.append((one.student, one.lesson, one.points, one.most, *map(points.get, tasks), one.file, reason))
     return csv_text(rows)

@@ -7,6 +7,7 @@ the hint that is meant for it.
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from statistics import fmean
 from typing import Any, NamedTuple, Protocol
 
 from mpitrain.collectives.schedule import Schedule
@@ -16,6 +17,9 @@ from mpitrain.tools.teach.submission import LIMITS, Answer, Limits, ask
 
 RIGHT = 0.7
 """The part of a task's points for what is right, but costs too much."""
+
+TELLING = 3
+"""The fewest ranks on which a right result earns points: on 1 or 2, most wrong programs are right, too."""
 
 
 class Mark(NamedTuple):
@@ -27,7 +31,7 @@ class Mark(NamedTuple):
 
     task: str
     points: float
-    most: int
+    most: float
     text: str
     failed: Schedule | Pipeline | None = None
     printed: str = ""
@@ -56,11 +60,11 @@ def mark(path: Path, tasks: Sequence[Task], limits: Limits = LIMITS) -> list[Mar
     """All tasks of a file."""
     answers, marks = ask(path, [task.question() for task in tasks], limits), dict[str, Mark]()
     for task, answer in zip(tasks, answers, strict=True):
-        found = _faulty(task, answer) if "fault" in answer else task.mark(answer)
-        if not found.points and (hint := bracket_hint(path, task.name)):
+        found = faulty(task, answer) if "fault" in answer else task.mark(answer)
+        if is_wrong(found) and (hint := bracket_hint(path, task.name)):
             found = found._replace(text=hinted(found.text.partition("\nHint: ")[0], {"": hint}))
-        wrong = next((name for name in answer.get("used", ()) if name in marks and not marks[name].points), None)
-        if wrong is not None and not found.points:
+        wrong = next((name for name in answer.get("used", ()) if name in marks and is_wrong(marks[name])), None)
+        if wrong is not None and is_wrong(found):
             found = found._replace(
                 text=with_hint(found.text.partition("\nHint: ")[0], f"{wrong} is still wrong: correct it first.")
             )
@@ -68,13 +72,32 @@ def mark(path: Path, tasks: Sequence[Task], limits: Limits = LIMITS) -> list[Mar
     return list(marks.values())
 
 
-def _faulty(task: Task, answer: Answer) -> Mark:
+def is_wrong(found: Mark) -> bool:
+    """Return whether a mark is below that of a solution which is right, but costs too much."""
+    return found.points < round(RIGHT * found.most, 1)
+
+
+def over_cases(marks: Sequence[Mark], sizes: Sequence[int]) -> Mark:
+    """Return a task's mark from those of its cases, which have `sizes` ranks: the first of the worst.
+
+    A function that is right in some cases only gets their share of `RIGHT`, so always less than a slow one.
+    """
+    worst = min(marks, key=lambda found: found.points)
+    right = [size for found, size in zip(marks, sizes, strict=True) if found.points]
+    if worst.points or max(right, default=0) < TELLING:
+        return worst
+    points = round(RIGHT * fmean(found.points for found in marks), 1)
+    return worst._replace(points=points, text=f"right in {len(right)} of {len(marks)} cases, but {worst.text}")
+
+
+def faulty(task: Task, answer: Answer) -> Mark:
+    """Return the mark for an answer, or for one of its cases, that is a `fault`."""
     text = answer["fault"]
     if "NotImplementedError" in text:
         where = re.match(r"[^:]+:(\d+)", text)
         line = where[1] if where else "?"
         text = f"line {line} raises NotImplementedError: write the function, and delete that line"
-    return Mark(task.name, 0, task.points, hinted(text, task.hints))
+    return Mark(task.name, 0, task.points, hinted(text, task.hints), printed=answer.get("printed", ""))
 
 
 def hinted(fault: str, hints: Mapping[str, str]) -> str:

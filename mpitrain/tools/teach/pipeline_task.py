@@ -6,7 +6,7 @@ from itertools import accumulate, islice
 from typing import Any
 
 from mpitrain.parallel.pipeline_schedules import Backward, Forward
-from mpitrain.tools.teach.marking import RIGHT, Mark, counted, hinted
+from mpitrain.tools.teach.marking import RIGHT, Mark, counted, hinted, over_cases
 from mpitrain.tools.teach.pipeline_picture import Pipeline, name_of
 from mpitrain.tools.teach.submission import Answer
 
@@ -29,13 +29,12 @@ class Stages:
         return {"kind": "alone", "function": self.name, "cases": cases}
 
     def mark(self, answer: Answer) -> Mark:
-        """Mark all sizes, and return the first of the worst marks."""
         results, places = iter(answer["results"]), iter(answer["lines"])
         marks = [
             self._mark_size(list(islice(results, stages)), list(islice(places, stages)), count)
             for stages, count in self.sizes
         ]
-        return min(marks, key=lambda found: found.points)
+        return over_cases(marks, [stages for stages, _ in self.sizes])
 
     def _mark_size(self, texts: Sequence[Any], lines: Sequence[list[str]], count: int) -> Mark:
         lines = [own + own[-1:] * 2 * count for own in lines]  # a list that is returned has one line for all

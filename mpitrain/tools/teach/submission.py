@@ -1,8 +1,8 @@
 """A student's file in a process of its own, under limits: it runs there, and only data come back.
 
 `ask` starts the process with questions, such as which steps a function yields on 4 ranks, or what it returns there.
-Questions and answers are JSON. Who marks them never loads the file. In the process our finished algorithms cannot be
-imported.
+Questions and answers are JSON. Who marks them never loads the file. In a lesson's process our finished algorithms
+cannot be imported.
 """
 
 import builtins
@@ -68,7 +68,7 @@ def ask(path: Path, questions: Sequence[Mapping[str, Any]], limits: Limits) -> l
     """
     found: list[Answer] = []
     while len(found) < len(questions):
-        with tempfile.TemporaryDirectory() as folder:
+        with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
             answers = Path(folder) / "answers.json"
             left = questions[len(found) :]
             fault = _run(path, {"limits": limits, "answers": str(answers), "questions": left}, limits)
@@ -86,7 +86,7 @@ def _run(path: Path, asked: Mapping[str, Any], limits: Limits) -> str:
     command = [sys.executable, "-m", "mpitrain.tools.teach.submission", path.name]
     environment = os.environ | {
         "OPENBLAS_NUM_THREADS": "1", "MPI4PY_RC_INITIALIZE": "0", "PYTHONPATH": str(Path(__file__).parents[3]),
-        "MPITRAIN_PROGRESS": "auto",
+        "MPITRAIN_PROGRESS": "auto", "TMPDIR": str(Path(asked["answers"]).parent),
     }  # fmt: skip
     with tempfile.TemporaryFile() as questions, tempfile.TemporaryFile() as said:
         questions.write(json.dumps(asked).encode())
@@ -112,6 +112,8 @@ def _run(path: Path, asked: Mapping[str, Any], limits: Limits) -> str:
         return f"it has not ended after {limits.wall_seconds:g} s{where}: does it sleep, or wait for something?"
     if stopped or process.returncode == -signal.SIGXCPU:
         return f"it computes for more than {limits.seconds:g} s{where}: does a loop never end?"
+    if process.returncode < 0:
+        return f"it has crashed, with signal {-process.returncode}: {signal.strsignal(-process.returncode)}"
     return errors.strip().rpartition("\n")[2] or f"the process ended with code {process.returncode}"
 
 
@@ -131,7 +133,8 @@ def _wait_for_answers(process: subprocess.Popen[bytes], answers: Path, seconds: 
 
 
 def _read(file: IO[bytes]) -> str:
-    file.seek(0)
+    """Return the end of what the process has written: it may be gigabytes."""
+    file.seek(max(0, file.seek(0, os.SEEK_END) - MOST_ITEMS))
     return file.read().decode(errors="replace")
 
 
@@ -146,16 +149,34 @@ def main() -> None:
     path, out = sys.argv[1], Path(asked["answers"])
     for number in (signal.SIGTERM, signal.SIGPROF):
         signal.signal(number, partial(say_where, path))
-    guard()
     with _cpu_limit(limits.seconds):
-        read = attempted(path, lambda: {"names": list(load(path))})  # what it does outside its functions
+        read = attempted(path, partial(prepare, path, asked["questions"][0]))
     answers: list[Answer] = []
     for question in asked["questions"]:
         out.write_text(json.dumps(answers))  # what is there counts, should this one never end
         with _cpu_limit(limits.seconds):
-            made = attempted(path, partial(KINDS[question["kind"]], path, question)) if "names" in read else read
+            made = attempted(path, partial(KINDS[question["kind"]], path, question)) if "fault" not in read else read
         answers.append(made)
     out.write_text(json.dumps(answers))
+
+
+def prepare(path: str, question: Mapping[str, Any]) -> Answer:
+    """Run what the student's code does outside its functions: should that never end, it is waited for only once."""
+    if "files" not in question:
+        guard()
+        load(path)
+    else:
+        del os.environ["MPI4PY_RC_INITIALIZE"]  # pytest first imports the tests without virtual ranks
+        if question["kind"] == "run_test":
+            by_pytest("collect", path, question)
+    return {}
+
+
+def by_pytest(function: str, path: str, question: Mapping[str, Any]) -> Any:
+    """Call a function of pytest_runs.py. Lessons need no pytest."""
+    from mpitrain.tools.teach import pytest_runs
+
+    return getattr(pytest_runs, function)(question)
 
 
 @contextmanager
@@ -182,7 +203,8 @@ def say_where(path: str, number: int, frame: FrameType | None) -> None:
 
 def attempted(path: str, action: Callable[[], Answer]) -> Answer:
     """What the student's code gives, or its fault; and what it has `printed`."""
-    forget_printed()
+    PRINTED.seek(0)
+    PRINTED.truncate()
     with redirect_stdout(PRINTED):
         try:
             found = action()
@@ -196,12 +218,6 @@ def attempted(path: str, action: Callable[[], Answer]) -> Answer:
 
 
 PRINTED = StringIO()
-
-
-def forget_printed() -> None:
-    """The next case begins."""
-    PRINTED.seek(0)
-    PRINTED.truncate()
 
 
 def used(function: Any) -> list[str]:
@@ -304,18 +320,20 @@ def function_in(path: str, question: Mapping[str, Any]) -> Any:
 
 def schedules(path: str, question: Mapping[str, Any]) -> Answer:
     """All ranks' steps, at each size and root that is asked for."""
-    found, made = function_in(path, question), []
+    found = function_in(path, question)
     if not isinstance(found, Algorithm) or found.collective != question["collective"]:
         expected = f'@collective("{question["collective"]}", chunks=...)'
         raise ScheduleError(f"{path}: expected the line {expected} above {question['function']}")
-    for size, root in question["cases"]:
-        forget_printed()
+
+    def of_case(size: int, root: int) -> Answer:
         one = found.schedule(size, **({"root": root} if found.rooted else {}))
         programs = [
             [(encoded(step), line) for step, line in zip(one.program(rank), _lines(one, found, rank), strict=False)]
             for rank in range(size)
         ]
-        made.append({"chunks": one.chunks, "programs": programs, "printed": PRINTED.getvalue()[:MOST_ITEMS]})
+        return {"chunks": one.chunks, "programs": programs}
+
+    made = [attempted(path, partial(of_case, *case)) for case in question["cases"]]
     code, file = getattr(found.steps, "__code__", None), Path(file_of(found.steps) or path).absolute()
     line = code.co_firstlineno if code else 1
     return {"schedules": made, "file": str(file), "line": line, "used": used(found.steps)}
@@ -330,17 +348,15 @@ def on_ranks(path: str, question: Mapping[str, Any]) -> Answer:
     """Return what a function of (comm, ...) gives on each of some virtual ranks, in which line, and what it costs."""
     from mpitrain.tools.teach.costs import run_measured
 
-    made = []
-    for case in question["cases"]:
-        forget_printed()
-
-        def call(comm: Any, watch: CallWatch, given: Any = case) -> Any:
+    def of_case(given: Sequence[Any]) -> Answer:
+        def call(comm: Any, watch: CallWatch) -> Any:
             function, arguments = function_in(path, question), arrays(given[comm.rank])
             with watch.memory(function, arguments):
                 return plain(CALLERS[question["caller"]](watch, function, comm, *arguments))
 
-        ranks = run_measured(call, len(case), path, question["measures"])
-        made.append({"ranks": ranks, "printed": PRINTED.getvalue()[:MOST_ITEMS]})
+        return {"ranks": run_measured(call, len(given), path, question["measures"])}
+
+    made = [attempted(path, partial(of_case, case)) for case in question["cases"]]
     return {"cases": made, "used": used(function_in(path, question))}
 
 
@@ -359,6 +375,7 @@ def alone(path: str, question: Mapping[str, Any]) -> Answer:
 
 KINDS: Mapping[str, Callable[[str, Mapping[str, Any]], Answer]] = {
     "schedules": schedules, "on_ranks": on_ranks, "alone": alone,
+    "list_tests": partial(by_pytest, "list_tests"), "run_test": partial(by_pytest, "run_test"),
 }  # fmt: skip
 
 # Values as JSON.

@@ -263,7 +263,7 @@ def my_bcast(rank, size, root):
             yield Step(recv=[Copy(rank - distance, 0)])
         distance *= 2
 """, """\
-my_trees.py:38, 2 ranks, root=1, round 1: rank 0 sends chunk 0, which holds nothing yet: expected a Copy into it before
+right in 8 of 21 cases, but my_trees.py:38, 2 ranks, root=1, round 1: rank 0 sends chunk 0, which holds nothing yet: expected a Copy into it before
 Hint: The root need not be rank 0: count ranks from the root.
 """),
     Mistake(2, "my_reduce", """
@@ -277,7 +277,7 @@ def my_reduce(rank, size, root):
             yield Step(send=[Send((rank - distance) % size, 0)])
         distance *= 2
 """, """\
-my_trees.py:38, 4 ranks, root=0, at the end: rank 0's chunk 0 lacks the data of rank 3; no rank ever had the full sum
+right in 6 of 21 cases, but my_trees.py:38, 4 ranks, root=0, at the end: rank 0's chunk 0 lacks the data of rank 3; no rank ever had the full sum
 Hint: Copy replaces what is there. To add, use Reduce; and add before the sum is sent on.
 """),
     Mistake(3, "my_reduce_scatter", """
@@ -367,7 +367,7 @@ def my_allreduce(rank, size):
         yield Step(recv=[Reduce(other, 0) for other in range(first + 1, min(first + NODE, size))])
         yield Step(send=[Send(other, 0) for other in range(first + 1, min(first + NODE, size))])
 """, """\
-my_nodes.py:52, 5 ranks, at the end: rank 0's chunk 0 lacks the data of rank 4; no rank ever had the full sum
+right in 3 of 7 cases, but my_nodes.py:52, 5 ranks, at the end: rank 0's chunk 0 lacks the data of rank 4; no rank ever had the full sum
 Hint: Sum inside the nodes first. Then sum at rank 0, and send the total back.
 """),
     Mistake(6, "part", """
@@ -384,7 +384,7 @@ def gradient(comm, w, x, y):
     comm.Allreduce(MPI.IN_PLACE, own)
     return own / comm.size
 """, """\
-my_sgd.py:64, 3 ranks: rank 0 returns [ 3.6048 -5.1725], expected [ 4.0228 -6.4297]
+right in 2 of 6 cases, but my_sgd.py:64, 3 ranks: rank 0 returns [ 3.6048 -5.1725], expected [ 4.0228 -6.4297]
 Hint: This is the mean of the ranks' means: a rank with few samples counts too much. Sum first, then divide by the number of all samples.
 """),
     Mistake(6, "gradient", """
@@ -460,16 +460,6 @@ deadlock at 0 s: no rank can continue; rank 1 waits for rank 0, which waits for 
   rank 2: waiting in Recv of 24 bytes from rank 1, any tag, called at my_messages.py:39
 Hint: A source of -1 means any rank. Rank 0 has no rank before it, so it must not receive.
 """),
-    Mistake(3, "my_reduce_scatter", """
-@collective("reduce_scatter", chunks=per_rank)
-def my_reduce_scatter(rank, size):
-    left, right = (rank - 1) % size, (rank + 1) % size
-    for k in range(size - 1):
-        yield Step(send=[Send(right, (rank - k) % size)], recv=[Reduce(left, (rank - k - 1) % size)])
-""", """\
-my_ring.py, 2 ranks, at the end: rank 0's chunk 0 lacks the data of rank 1; rank 1 had the full sum after round 1
-Hint: The sum is complete, but at another rank: start with another chunk.
-"""),
     Mistake(3, "my_allgather", """
 @collective("allgather", chunks=per_rank)
 def my_allgather(rank, size):
@@ -504,7 +494,7 @@ def gradient(comm, w, x, y):
     comm.Allreduce(MPI.IN_PLACE, total)
     return total / (len(x) * comm.size)
 """, """\
-my_sgd.py:64, 3 ranks: rank 0 returns [ 4.6932 -7.5013], expected [ 4.0228 -6.4297]
+right in 2 of 6 cases, but my_sgd.py:64, 3 ranks: rank 0 returns [ 4.6932 -7.5013], expected [ 4.0228 -6.4297]
 Hint: Sum over all ranks first. Then divide once, by the number of all samples: a rank may have none.
 """),
     Mistake(3, "my_allreduce", """
@@ -576,7 +566,7 @@ def my_reduce(rank, size, root):
             return
         distance *= 2
 """, """\
-my_trees.py:38, 3 ranks, root=0, round 1: rank 2 waits for a message from rank 0, which never sends it. Every Copy and Reduce needs a Send at the other rank.
+right in 12 of 21 cases, but my_trees.py:38, 3 ranks, root=0, round 1: rank 2 waits for a message from rank 0, which never sends it. Every Copy and Reduce needs a Send at the other rank.
 Hint: Not every rank has a partner in each round.
 """),
     Mistake(5, "my_allreduce", """
@@ -590,7 +580,7 @@ def my_allreduce(rank, size):
         yield Step(recv=[Reduce(other, 0) for other in range(first + 1, first + 4)])
         yield Step(send=[Send(other, 0) for other in range(first + 1, first + 4)])
 """, """\
-my_nodes.py:52, 1 rank, round 1: rank 0 receives from rank 1, but ranks are 0 to 0.
+right in 1 of 7 cases, but my_nodes.py:52, 1 rank, round 1: rank 0 receives from rank 1, but ranks are 0 to 0.
 Hint: The last node may have fewer ranks: end at min(first + NODE, size).
 """),
     Mistake(3, "my_allreduce", """

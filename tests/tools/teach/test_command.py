@@ -51,7 +51,7 @@ def here(tmp_path, monkeypatch):
 @pytest.mark.thorough
 def test_one_starts_a_lesson_and_checks_it(capsys):
     assert teach("start", "3") == 0
-    assert sorted(path.name for path in Path().iterdir()) == ["3_ring.ipynb", "my_ring.py"]
+    assert sorted(path.name for path in Path().iterdir()) == ["3_ring.ipynb", "my_ring.py", "my_sendrecv.py"]
     with pytest.raises(UsageError, match=r"my_ring\.py is there already: rename it, or work in another folder"):
         teach("start", "3")
     capsys.readouterr()
@@ -243,8 +243,9 @@ def test_missing_brackets_are_named(capsys, lesson, right, wrong, hint):
 
 def test_what_is_wrong_is_one_line():
     for arguments, told in (
-        ((), "teach: expected start, check, grade or gradescope, as in teach start 3"),
+        ((), "teach: expected start, check, time, grade or gradescope, as in teach start 3"),
         (("start", "13"), "teach 13: expected a lesson, 1 to 12"),
+        (("time",), "teach time: expected a file, such as my_sendrecv.py"),
         (("check", "my_ring.py"), "cannot read my_ring.py: No such file or directory"),
         (("grade", "."), r"\.: no exercises there: expected files such as \./NAME/my_ring.py"),
     ):

@@ -25,7 +25,7 @@ COURSE = Path(__file__).parents[3] / "docs/course"
 @pytest.mark.parametrize("number", LESSONS)
 def test_a_model_solution_is_right(number):
     lesson = LESSONS[number]
-    marks = [(found.task, found.points) for found in lesson.mark(COURSE / lesson.folder / "solution.py")]
+    marks = [(found.task, found.points) for found in lesson.mark(solution_file(number))]
     assert marks == [(task.name, task.points) for task in (*lesson.tasks, *lesson.extras)]
     assert sum(task.points for task in lesson.tasks) == 10
 
@@ -56,8 +56,12 @@ def marked_task(folder, number, name, code):
     return mark(folder / lesson.file, [task for task in (*lesson.tasks, *lesson.extras) if task.name == name])[0]
 
 
+def solution_file(number):
+    return COURSE / LESSONS[number].folder / ("solution_sendrecv.py" if number == 3.2 else "solution.py")
+
+
 def solution(number):
-    return (COURSE / LESSONS[number].folder / "solution.py").read_text()
+    return solution_file(number).read_text()
 
 
 @pytest.mark.thorough(one_in=3)
@@ -99,6 +103,11 @@ def test_each_function_with_a_budget_is_tried_with_five_mistakes():
     [
         (1, "shift", "comm.rank", "comm.Get_rank()"),
         (1, "collect", "comm.size", "comm.Get_size()"),
+        (3.2, "ring_allreduce", "(rank - k", "(rank + 1 - k"),
+        (3.2, "tree_allreduce", "comm.Send(x, child)", "comm.Isend(x, child).Wait()"),
+        (3.2, "tree_allreduce", "    theirs = np.empty_like(x)\n",
+         "    theirs, distance = x.copy(), rank - (rank - 1) // 2\n"
+         "    children = [child for child in (2 * rank + 1, 2 * rank + 2) if child < size]\n"),
         (6, "overlapped", "    for request in requests:\n        request.Wait()", "    MPI.Request.Waitall(requests)"),
         (9, "sharded_gradients", "return found[::-1]", "return np.array(found[::-1])"),
         (9, "fully_sharded", "return whole\n", "return whole\n\n\ndef gathered(comm, part):\n"
@@ -126,6 +135,40 @@ def test_other_right_answers_get_all_points(number, task, right, other, tmp_path
     assert right in solution(number)
     found = marked_task(tmp_path, number, task, solution(number).replace(right, other))
     assert found.points == found.most, found.text
+
+
+@pytest.mark.parametrize("start", ["rank + 1", "rank - 2"])
+def test_a_ring_may_start_with_any_chunk(start, tmp_path):
+    """With rank + 1 it is the ring of Patarasuk and Yuan, in which a rank first sends the chunk with its own number."""
+    (path := tmp_path / "my_ring.py").write_text(solution(3).replace("(rank - k", f"({start} - k"))
+    assert [found.points for found in LESSONS[3].mark(path)] == [4, 3, 3]
+
+
+def test_two_laps_that_do_not_fit_together_are_no_allreduce(tmp_path):
+    (path := tmp_path / "my_ring.py").write_text(solution(3).replace("(rank - k", "(rank + 1 - k", 2))
+    marks = LESSONS[3].mark(path)
+    assert [found.points for found in marks] == [4, 3, 0]
+    assert marks[2].text.endswith("The second lap begins with the chunk that the first lap has finished.")
+
+
+@pytest.mark.parametrize(
+    ("number", "task", "right", "wrong", "cases", "points"),
+    [
+        (2, "my_bcast", " and me + distance < size", "", "12 of 21", 2.0),
+        (2, "my_bcast", "(rank - root) % size", "rank", "8 of 21", 1.3),
+        (2, "my_bcast", "    me, distance", "    assert size & (size - 1) == 0\n    me, distance", "12 of 21", 2.0),
+        (2, "my_bcast", "    me, distance", "    while size & (size - 1): pass\n    me, distance", "12 of 21", 2.0),
+        (3.2, "tree_allreduce", "if rank + distance < size", "if True", "5 of 8", 2.2),
+        (3.2, "tree_allreduce", "append(rank + distance)", "append(rank + distance * (size != 5))", "7 of 8", 3.1),
+        (1, "collect", "def collect(comm, mine):", "def collect(comm, mine):\n    assert comm.size > 1", "5 of 6", 1.8),
+    ],
+    ids=["powers of two", "root 0", "raises", "never ends", "no such rank", "deadlock", "not alone"],
+)  # fmt: skip
+def test_a_function_that_is_right_in_some_cases_gets_their_share(number, task, right, wrong, cases, points, tmp_path):
+    """70 % of it. Of lesson 2's 21 cases, 12 have 1, 2, 4, 8 or 16 ranks, and 8 have root 0."""
+    assert right in solution(number)
+    found = marked_task(tmp_path, number, task, solution(number).replace(right, wrong, 1))
+    assert found.points == points and found.text.startswith(f"right in {cases} cases, but "), found.text
 
 
 def slope(error, array, at):

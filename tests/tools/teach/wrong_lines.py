@@ -22,6 +22,76 @@ class WrongLines(NamedTuple):
 
 
 WRONG_LINES = (
+    WrongLines(3.2, "ring_allreduce", "all send first", 0, {
+        "comm.Sendrecv(chunks[(rank - k) % size], right, recvbuf=theirs, source=left)": "comm.Send(chunks[(rank - k) % size], right); comm.Recv(theirs, left)",
+    }, """\
+deadlock at 0 s: no rank can continue; rank 0 waits for rank 1, rank 1 waits for rank 2, rank 2 waits for rank 0
+  rank 0: waiting in Send of 704 bytes to rank 1, tag 0, called at my_sendrecv.py:14
+  rank 1: waiting in Send of 704 bytes to rank 2, tag 0, called at my_sendrecv.py:14
+  rank 2: waiting in Send of 704 bytes to rank 0, tag 0, called at my_sendrecv.py:14
+Hint: Each message needs two ranks at the same time: one sends to the other, which receives from it. If all send first, or all receive first, nobody continues. Sendrecv does both at once.
+"""),
+    WrongLines(3.2, "ring_allreduce", "the sum is a new array", 0, {
+        "mine += theirs": "mine = mine + theirs",
+    }, """\
+my_sendrecv.py:18, 3 ranks: rank 0 returns 81 at [0], expected 164
+Hint: Add in the first lap, by +=, and replace in the second. Send on the chunk that came last.
+"""),
+    WrongLines(3.2, "ring_allreduce", "equal chunks only", 2.2, {
+        "np.array_split": "np.split",
+    }, """\
+right in 5 of 8 cases, but my_sendrecv.py:10: ValueError: array split does not result in an equal division
+Hint: Chunks may differ in length: cut with np.array_split, and receive into np.empty_like of the right chunk.
+"""),
+    WrongLines(3.2, "ring_allreduce", "each chunk in two messages", 3.5, {
+        "comm.Sendrecv(chunks[(rank - k) % size], right, recvbuf=theirs, source=left)": "for half in (slice(8), slice(8, None)): comm.Sendrecv(chunks[(rank - k) % size][half], right, recvbuf=theirs[half], source=left)",
+    }, """\
+my_sendrecv.py:14, 3 ranks: right, but rank 0 sends 6 messages, most in this Sendrecv: 4 are enough
+Hint: A chunk that goes around passes size - 1 links: so there are size - 1 steps.
+"""),
+    WrongLines(3.2, "ring_allreduce", "whole arrays go around", 3.5, {
+        "    for k in range(1, size):": "    passed = x.copy()\n    for k in range(1, size):\n        comm.Sendrecv_replace(passed, right, source=left)\n        x += passed\n    return x\n    for k in ():",
+    }, """\
+my_sendrecv.py:13, 3 ranks: right, but rank 0 sends 4,224 bytes, most in this Sendrecv_replace: 2,816 are enough
+Hint: Send one chunk in each step.
+"""),
+    WrongLines(3.2, "ring_allreduce", "the library does it", 0, {
+        "    return x": "    return comm.allreduce(x)",
+    }, """\
+my_sendrecv.py:18: uses comm.allreduce: here you may use Send, Recv, Sendrecv only
+"""),
+    WrongLines(3.2, "tree_allreduce", "powers of two only", 2.2, {
+        "if rank + distance < size": "if True",
+    }, """\
+right in 5 of 8 cases, but my_sendrecv.py:30: Exception: MPI_ERR_RANK: invalid rank: rank 3: expected 0 to 2
+Hint: Not every rank has a partner in each round: is rank + distance below comm.size?
+"""),
+    WrongLines(3.2, "tree_allreduce", "all send to rank 0", 3.5, {
+        "    theirs =": "    children, distance = range(1, size) if rank == 0 else [], rank\n    theirs =",
+    }, """\
+my_sendrecv.py:37, 4 ranks: right, but rank 0 sends 3 messages, most in this Send: 2 are enough
+Hint: Halve the number of ranks that have a sum in each round. Then double the number of those that have the total.
+"""),
+    WrongLines(3.2, "tree_allreduce", "a chain", 3.5, {
+        "    theirs =": "    children, distance = range(rank + 1, size)[:1], 1\n    theirs =",
+    }, """\
+my_sendrecv.py:35, 8 ranks: right, but rank 6 takes 0.0296 s, and waits longest in this Recv: 0.0253 s are enough
+Hint: Halve the number of ranks that have a sum in each round. Then double the number of those that have the total.
+"""),
+    WrongLines(3.2, "tree_allreduce", "nothing is added", 0, {
+        "x += theirs": "x[:] = theirs",
+    }, """\
+my_sendrecv.py:37, 3 ranks: rank 0 returns 66 at [0], expected 164
+Hint: Add all that comes before you send the sum up. Then pass the total down the same tree.
+"""),
+    WrongLines(3.2, "tree_allreduce", "the total is not passed on", 1.3, {
+        "reversed(children)": "children if rank == 0 else []",
+    }, """\
+right in 3 of 8 cases, but deadlock at 0.00845 s: no rank can continue; rank 3 waits for rank 2, which has ended
+  rank 3: waiting in Recv of 2,112 bytes from rank 2, any tag, called at my_sendrecv.py:34
+  ranks 0-2: ended
+Hint: Others wait for a message of this rank: it must send before it returns.
+"""),
     WrongLines(6, "bucket_sum", "a call for each gradient", 1.4, {
         "comm.Allreduce(MPI.IN_PLACE, bucket)": "for piece in np.split(bucket, np.cumsum([g.size for g in gradients])[:-1]): comm.Allreduce(MPI.IN_PLACE, piece)",
     }, """\
@@ -70,10 +140,10 @@ Hint: allreduce adds with +, and + joins lists. Put all gradients into one vecto
 my_sgd.py:38, 3 ranks: rank 0 returns one value, expected a list of 4: sum 0 to sum 3
 Hint: Cut the bucket into pieces, and give each the shape of its gradient: piece.reshape(gradient.shape).
 """),
-    WrongLines(6, "overlapped", "the last bucket is forgotten", 0, {
+    WrongLines(6, "overlapped", "the last bucket is forgotten", 0.3, {
         "if waiting:": "if False:",
     }, """\
-my_sgd.py:58, 3 ranks: rank 0 returns an array of shape 720, expected 840
+right in 1 of 6 cases, but my_sgd.py:58, 3 ranks: rank 0 returns an array of shape 720, expected 840
 Hint: The last bucket may have fewer gradients: start its Iallreduce after the loop.
 """),
     WrongLines(6, "overlapped", "it waits at once", 2.1, {
@@ -124,10 +194,10 @@ Hint: The buckets are too large: start one as soon as it has `each` gradients.
 my_sgd.py:47, 2 ranks: right, but rank 0 makes 4 calls, most with this Iallreduce: 3 would do
 Hint: Collect `each` gradients, then make one call for them.
 """),
-    WrongLines(6, "overlapped", "an empty last bucket", 0, {
+    WrongLines(6, "overlapped", "an empty last bucket", 1.8, {
         "if waiting:": "if True:",
     }, """\
-my_sgd.py:46, called in line 55: ValueError: need at least one array to concatenate
+right in 5 of 6 cases, but my_sgd.py:46, called in line 55: ValueError: need at least one array to concatenate
 Hint: The last bucket may be empty: start it only if it has gradients.
 """),
     WrongLines(7, "my_pipeline", "later stages go further ahead", 0, {
@@ -148,10 +218,10 @@ Hint: A stage can do B3 only after its own F3.
 my_parallel.py:27, 4 stages, 8 microbatches: it takes 69 units of time, 33 are enough; stage 0 waits 8 of them for B0
 Hint: Before its first backward, a stage does one forward, and one more for each later stage.
 """),
-    WrongLines(7, "my_pipeline", "GPipe for 8 microbatches only", 0, {
+    WrongLines(7, "my_pipeline", "GPipe for 8 microbatches only", 0.4, {
         "min(stages - stage - 1, microbatches)": "microbatches = 8",
     }, """\
-my_parallel.py:23, 2 stages, 4 microbatches: stage 0 yields F4, expected F0 to F3 and B0 to B3
+right in 1 of 5 cases, but my_parallel.py:23, 2 stages, 4 microbatches: stage 0 yields F4, expected F0 to F3 and B0 to B3
 Hint: The number of microbatches varies, and the first is 0: use range(microbatches).
 """),
     WrongLines(7, "my_pipeline", "only one forward overlaps", 1.7, {
@@ -365,10 +435,10 @@ Hint: When the highest score rises, the earlier sums must shrink: multiply both 
 my_tokens.py:25, 3 ranks: rank 0 returns -0.5606 at [0, 0], expected -0.3523
 Hint: This is the mean of the blocks' results, but a block with high scores must count more. Add up both sums over all blocks, then divide.
 """),
-    WrongLines(10, "ring_attention", "no highest score", 0, {
+    WrongLines(10, "ring_attention", "no highest score", 1.8, {
         "np.exp(highest - new), np.exp(scores - new)": "1, np.exp(scores)",
     }, """\
-my_tokens.py:25, 5 ranks: rank 0 returns nan at [1, 0], expected -0.53
+right in 5 of 6 cases, but my_tokens.py:25, 5 ranks: rank 0 returns nan at [1, 0], expected -0.53
 Hint: The scores are large here, and np.exp overflows. Subtract the highest score so far. Each query has its own.
 """),
     WrongLines(10, "ring_attention", "one pass too many", 2.1, {
@@ -482,26 +552,26 @@ Hint: All tokens have gone through this rank's expert: send each to the rank tha
 my_tokens.py:48, 3 ranks: right, but rank 0 sends 20,754 bytes, most in this allgather: 11,136 are enough
 Hint: A token goes only to its own expert, and its result comes back: two alltoalls. The weights stay where they are.
 """),
-    WrongLines(10, "route", "an expert without tokens is left out", 0, {
+    WrongLines(10, "route", "an expert without tokens is left out", 1.4, {
         "in range(comm.size)": "in np.unique(chosen)",
     }, """\
-my_tokens.py:48: ValueError: expecting 4 items, got 3
+right in 3 of 6 cases, but my_tokens.py:48: ValueError: expecting 4 items, got 3
 Hint: alltoall needs a list with one item for each rank, also for an expert that no token has chosen: use range(comm.size).
 """),
-    WrongLines(10, "route", "a rank without tokens leaves", 0, {
+    WrongLines(10, "route", "a rank without tokens leaves", 2.3, {
         "came = ": "if not len(x): return x\n    came = ",
     }, """\
-deadlock at 24 us: no rank can continue; rank 2 waits for rank 1, which has ended
+right in 5 of 6 cases, but deadlock at 24 us: no rank can continue; rank 2 waits for rank 1, which has ended
   ranks 0, 4: waiting in alltoall for recv of 8 bytes from rank 2, called at my_tokens.py:49
   ranks 2, 3: waiting in alltoall for recv of 8 bytes from rank 1, called at my_tokens.py:49
   rank 1: ended
   rank 3 has not received 8 bytes from rank 0
 Hint: All ranks must make both calls, also a rank without tokens: its expert has work.
 """),
-    WrongLines(10, "route", "no columns on a rank without tokens", 0, {
+    WrongLines(10, "route", "no columns on a rank without tokens", 2.3, {
         "return y": "return np.array(list(y))",
     }, """\
-my_tokens.py:53, 5 ranks: rank 1 returns an array of shape 0, expected 0 x 40
+right in 5 of 6 cases, but my_tokens.py:53, 5 ranks: rank 1 returns an array of shape 0, expected 0 x 40
 Hint: Rank 1 has no tokens here. Its result has no rows, but all columns, and np.array([]) has none: begin with y = np.empty((len(x), w.shape[1])).
 """),
     WrongLines(11, "all_gather", "a slice for a sum", 0, {

@@ -12,6 +12,7 @@ from mpitrain.tools.teach.lessons.gossip import GOSSIP
 from mpitrain.tools.teach.lessons.messages import MESSAGES
 from mpitrain.tools.teach.lessons.parallel import PARALLEL
 from mpitrain.tools.teach.lessons.schedules import NODES, PRICES, RINGS, TREES
+from mpitrain.tools.teach.lessons.sendrecv import SENDRECV
 from mpitrain.tools.teach.lessons.sgd import BUCKETS, SGD
 from mpitrain.tools.teach.lessons.sharding import SHARDING
 from mpitrain.tools.teach.lessons.tape import TAPE
@@ -41,10 +42,11 @@ class Lesson(NamedTuple):
         return [found._replace(extra=number >= len(self.tasks)) for number, found in enumerate(marks)]
 
 
-LESSONS: Mapping[int, Lesson] = {
+LESSONS: Mapping[float, Lesson] = {
     1: Lesson("Messages and deadlock", "1_messages", "my_messages.py", MESSAGES),
     2: Lesson("Broadcast trees", "2_trees", "my_trees.py", TREES),
     3: Lesson("Ring allreduce", "3_ring", "my_ring.py", RINGS),
+    3.2: Lesson("Ring and tree with real messages", "3_ring", "my_sendrecv.py", SENDRECV),
     4: Lesson("Recursive doubling and prices", "4_prices", "my_prices.py", PRICES),
     5: Lesson("Hierarchies", "5_nodes", "my_nodes.py", NODES),
     6: Lesson("Data-parallel training by hand", "6_sgd", "my_sgd.py", SGD, BUCKETS),
@@ -55,9 +57,12 @@ LESSONS: Mapping[int, Lesson] = {
     11: Lesson("Gradients of collectives", "11_tape", "my_tape.py", TAPE),
     12: Lesson("Asynchronous SGD", "12_async", "my_async.py", ASYNCHRONOUS),
 }
+"""By their numbers. 3.2 is the second part of lesson 3, with its own file and points."""
+
+NUMBERS = {str(number): number for number in LESSONS}
 
 
-def lesson_of(path: Path) -> int:
+def lesson_of(path: Path) -> float:
     """Return the lesson of a file, by its name, its first lines or its functions. `UsageError` if none tells."""
     if path.suffix == ".ipynb":
         raise UsageError(f"{path}: this is a notebook: expected the exercise, such as my_ring.py")
@@ -69,10 +74,10 @@ def lesson_of(path: Path) -> int:
         text = path.read_text(errors="replace")
     except OSError as error:
         raise UsageError(f"cannot read {path}: {error.strerror}; `mpitrain teach start 3` makes an exercise") from None
-    if (found := re.search(r"Lesson (\d+)", text)) and int(found[1]) in LESSONS:
-        return int(found[1])
+    if (found := re.search(r"Lesson (3\.2|\d+)", text)) and found[1] in NUMBERS:
+        return NUMBERS[found[1]]
     defined = set(re.findall(r"^def (\w+)", text, re.MULTILINE))
     for number, lesson in LESSONS.items():
         if 2 * sum(task.name in defined for task in lesson.tasks) > len(lesson.tasks):
             return number
-    raise UsageError(f'{path}: expected "Lesson 1" to "Lesson {len(LESSONS)}" in its first line, as in the exercise')
+    raise UsageError(f'{path}: expected "Lesson 1" to "Lesson {max(LESSONS)}" in its first line, as in the exercise')

@@ -54,7 +54,8 @@ ELSEWHERE = r"; rank \d+ had the full sum"
 RINGS = (
     Steps(
         "my_reduce_scatter", "reduce_scatter", 4, ("p - 1", LAP), ("n * (p - 1) / p", ONE_CHUNK), peers=NEIGHBOUR,
-        hints={ELSEWHERE: "The sum is complete, but at another rank: start with another chunk."} | RING | {
+        any_start=True,
+        hints=RING | {
             "second time": "Forward the chunk that you have received in the step before: it holds the sum so far.",
             "lacks the data": "Check three things. A rank forwards the chunk that it has received in the step before. "
             "It adds what comes: Reduce, not Copy. There are size - 1 steps.",
@@ -62,12 +63,14 @@ RINGS = (
     ),
     Steps(
         "my_allgather", "allgather", 3, ("p - 1", LAP), ("n * (p - 1) / p", ONE_CHUNK), peers=NEIGHBOUR,
+        any_start=True,
         hints=RING | {"lacks the data": "Forward what has come in the step before, size - 1 times."},
     ),
     Steps(
         "my_allreduce", "allreduce", 3, ("2 * (p - 1)", "Two laps are enough: one to sum, one to tell all."),
         ("2 * n * (p - 1) / p", ONE_CHUNK), peers=NEIGHBOUR,
-        hints={ELSEWHERE: "The sum is complete, but not everywhere: let it go around once more."} | RING | {
+        hints={ELSEWHERE: "The sum is complete, but not everywhere: let it go around once more. The second lap "
+               "begins with the chunk that the first lap has finished."} | RING | {
             "second time": "First comes the lap that sums, by Reduce, then the one that hands out the sums, by Copy: "
             "my_reduce_scatter, then my_allgather.",
             "lacks the data": "Two laps are needed, of size - 1 steps each. Is there a `yield from` before both?",
