@@ -735,7 +735,7 @@ class World(WorldGuesses):
             counts: the number of elements in each rank's block, the same on all ranks. None: as equal as possible.
             received: the array for the result of a gather, scatter or alltoall.
             received_counts: in an alltoall, the number of elements from each rank.
-            engine: "mpi" for messages, "shared" for shared memory, or "auto".
+            engine: "mpi" for messages, "shared" for shared memory, "plain" in a world of that engine, or "auto".
 
         Returns:
             The `Plan`.

@@ -74,7 +74,7 @@ world.gossip([np.ones(3)], 0)
 assert threading.active_count() == 1
 rows = [(np.float32([at, 1]), at % 2) for at in range(16)]
 trainer = mpitrain.Trainer(world, nn.Linear(2, 2), models.CLASSES, data.from_dataset(rows), lr=0.01, global_batch=4)
-trainer.step()
+mpitrain.fit(trainer, f"run{comm.rank % 2}", progress="none")
 assert state() == before
 comm.Barrier()
 MPI.Finalize()  # with the world still open

@@ -298,7 +298,8 @@ def _is_virtual(world: World) -> bool:
 
 
 def _can_listen(world: World) -> bool:
-    return not _is_virtual(world) and threading.current_thread() is threading.main_thread()
+    is_main = threading.current_thread() is threading.main_thread()
+    return is_main and not _is_virtual(world) and not world.is_guest
 
 
 def begin_training(world: World) -> None:
