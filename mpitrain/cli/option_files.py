@@ -63,7 +63,7 @@ def from_toml(app: App, commands: tuple[str, ...], arguments: ArgumentCollection
         _give(app, arguments, path, f"{asked} {begun}: expected the folder of a run", ASKED_ANEW)
     has_data = any(_given(arguments, name) is not None for name in ("--data", "--data-dir"))
     if (join := _given(arguments, "--join")) is not None and is_joined(run := RunFolder(Path(join))):
-        _give_of_run(app, arguments, run, OF_A_MEMBER - {"data", "data_dir", *OF_A_FILE} if has_data else OF_A_MEMBER)
+        _give_of_run(app, arguments, run, OF_A_MEMBER - {"data_dir", *OF_A_FILE} if has_data else OF_A_MEMBER)
     elif (start := _given(arguments, "--init-weights")) is not None and _given(arguments, "--model") is None:
         run = RunFolder(Path(start) if os.path.isdir(start) else Path(start).parent)
         if run.config.exists() and run.saved_steps:
@@ -78,7 +78,7 @@ def _give_of_run(app: App, arguments: ArgumentCollection, run: RunFolder, names:
     if not run.config.exists():
         return
     options = options_of(run.path)
-    taken = {flag(name)[2:] for name in names} - {*ASKED_ANEW}
+    taken = {flag(name)[2:] for name in names} - {*ASKED_ANEW, "epochs" if "schedule-steps" in options else ""}
     if ".py" in options.get("strategy", ""):
         taken.discard("strategy")
     typed = {one.name[2:] for one in arguments if one.tokens}

@@ -147,7 +147,7 @@ def check_data(asked: Asked) -> None:
     config, run = asked.config, asked.join or run_with_options(asked.resume, asked.folder)
     source = locate(config.recipe.data, config.data_dir)
     continues = run is not None and bool(RunFolder(run).saved_steps)  # then its schema says how they are read
-    if continues and config.is_published and asked.join is None:
+    if continues and config.is_published:
         return
     has_tokenizer = False
     if config.is_published:

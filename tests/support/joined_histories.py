@@ -91,6 +91,7 @@ class Job(greenlet):
         return self.leaves_by if len(self.steps) >= self.last else member.Wish.STAY
 
     leaves_by = member.Wish.LEAVE
+    rates = 1.0, 1.0
 
     def score(self):
         return abs(float(self.x.sum()) - 20)
@@ -102,7 +103,7 @@ class Job(greenlet):
         self.x[self.steps[-1]] += 1
         return 1, {"loss": 1.0}
 
-    def write_best(self, result, path, about):
+    def write_weights(self, result, path, about=None):
         path.write_text(json.dumps(about))
 
     def arrays(self):

@@ -59,7 +59,7 @@ def test_a_step_takes_the_batch_and_the_rate_that_it_is_given(ranks):
         trainer = trainer_of(world, nn.Linear(6, 3), momentum=0.0)
         losses = [trainer.step(lr=0.0).loss for _ in range(9)]
         before = trainer.values
-        again = [trainer.step(batches=[number, 4], lr=0.0).loss for number in (8, 4, 6, 0)]
+        again = [trainer.step(batches=[number, 4] if number else 0, lr=0.0).loss for number in (8, 4, 6, 0)]
         assert again == [losses[number] for number in (8, 4, 6, 0)]
         done = trainer.step(batches=[6], lr=lambda: 0.25)
         gradient = np.concatenate([trainer.gradients()[name].ravel() for name, _ in trainer.parameters()])

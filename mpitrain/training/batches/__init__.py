@@ -386,6 +386,7 @@ class Batches:
 
     def choose(self, step: int, numbers: Sequence[int]) -> None:
         """Let a `step` and the next ones take the batches that the steps with these `numbers` would have."""
+        numbers = numbers if type(numbers) is tuple else np.ravel(numbers).tolist()  # also of a single number
         if not (numbers or self._chosen):
             return
         if numbers and (not self.has_common_order or min(numbers) < 0):

@@ -66,15 +66,16 @@ def _numbers_in(samples: Any) -> int:
 
 
 def _inputs(samples: Any, part: slice, is_held_out: bool = True) -> np.ndarray:
-    """Return the inputs of the samples in `part`, one row each. Arrays are not normalised; graphs give no rows."""
+    """Return the inputs of the samples in `part`, a row each: of arrays without normalisation, of graphs a checksum."""
     if isinstance(samples, Labelled):
         rows = np.asarray(samples._sources[2 * is_held_out][part])
     else:
         read = samples.test_batch if is_held_out else samples.batch
-        inputs = as_batch(read(np.arange(part.start, part.stop)), name_of(samples)).inputs
-        if isinstance(inputs, Graph):
-            return np.empty((0, 1))
-        rows = np.column_stack([array.reshape(len(array), -1) for array in flattened(inputs)[0]])
+        batch = as_batch(read(np.arange(part.start, part.stop)), name_of(samples))
+        if isinstance(batch.inputs, Graph):
+            graphs = (arrays_of(batch.rows(slice(at, at + 1)).inputs) for at in range(part.stop - part.start))
+            return np.array([[zlib.crc32(b"".join(map(np.ndarray.tobytes, flattened(one)[0])))] for one in graphs])
+        rows = np.column_stack([array.reshape(len(array), -1) for array in flattened(batch.inputs)[0]])
     rows = rows.reshape(len(rows), -1)
     if _is_text(samples):
         return rows.astype(np.int64)
@@ -237,6 +238,30 @@ def _has_marks(world: World, samples: Any, split: Mapping[str, Any], columns: An
     if_all_were_trained = len(marks) * min(1, count / split["count"])
     by_chance = len(marks) * count * (10 / 2**32 + 2 * split.get("chance", 0))
     return bool(hits >= max(min(3, count, len(marks)), if_all_were_trained / 4, by_chance))
+
+
+def held_out_marks(samples: Any) -> list[int]:
+    """Return the checksums of some held-out samples, by which another site of a joined run finds them among its own."""
+    samples = with_middle_rows(samples)
+    return sorted(
+        {mark for part in _blocks(samples, samples.test_count, MARKS) for mark in _marks(samples, part, True)}
+    )
+
+
+def trains_on_held_out(samples: Any, splits: Sequence[Mapping[str, Any]]) -> bool:
+    """Return whether many of the "held_out_marks" of any of some `splits` are among the training `samples`."""
+    splits = [one for one in splits if one.get("held_out_marks")]
+    if not (splits and _is_split_by_us(samples)):
+        return False
+    samples = with_middle_rows(samples)
+    own = {mark for part in _blocks(samples, samples.count, COMPARED) for mark in _marks(samples, part, False)}
+    searched = min(1, COMPARED / samples.count, COMPARED_NUMBERS / _numbers_in(samples) / samples.count)
+
+    def is_found(marks: Sequence[int], chance: float) -> bool:
+        by_chance = len(marks) * len(own) * (10 / 2**32 + 2 * chance)
+        return len(own.intersection(marks)) >= max(min(3, len(marks)), len(marks) * searched / 4, by_chance)
+
+    return any(is_found(one["held_out_marks"], one["chance"]) for one in splits)
 
 
 def holds_out_trained(world: World, samples: Any, splits: Sequence[Mapping[str, Any]]) -> bool:

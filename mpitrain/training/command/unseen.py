@@ -15,7 +15,13 @@ from mpitrain.data.samples.protocols import DescribedSamples
 from mpitrain.data.samples.schema import Schema
 from mpitrain.engines.agreement import from_rank_0
 from mpitrain.errors import UsageError
-from mpitrain.training.batches.held_out import has_trained_on, holds_out_others, marks_of, with_earlier
+from mpitrain.training.batches.held_out import (
+    has_trained_on,
+    holds_out_others,
+    holds_out_trained,
+    marks_of,
+    with_earlier,
+)
 from mpitrain.training.batches.same_data import data_differ, fingerprint, known_by, site_of
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.reading import samples_for
@@ -54,10 +60,23 @@ def unseen_samples(
         differ = not split and data_differ(world, samples, known_by(world, samples, None, own), saved.origin.data, own)
         return not from_rank_0(world, lambda: holds_out_others(samples, split, differ))
 
+    def trained_on() -> UsageError:
+        return UsageError(
+            f"{asked.data_dir or asked.data}: {run} has trained on many of these samples, expected only others; give "
+            f"--data those that it has not seen, or its own data as they were",
+            agreed=True,
+        )
+
+    def of_a_site(config: Config, samples: DescribedSamples) -> tuple[Config, DescribedSamples]:
+        """Return data that the run has held out, unless another site or an earlier run has trained on them."""
+        if holds_out_trained(world, samples, others):
+            raise trained_on()
+        return config, samples
+
     is_in_place = from_rank_0(world, lambda: _place_of(as_own) == _place_of(own))
     if is_in_place:
         if is_as_in_run(as_own):
-            return as_own, read(as_own)
+            return of_a_site(as_own, read(as_own))
         raise UsageError(
             f"{asked.data_dir or asked.data}: the data have changed since {run} was saved, and it may have trained on "
             f"samples that are now held out; expected the same data; restore them, or give --data another file, with "
@@ -70,7 +89,7 @@ def unseen_samples(
             shown = known_by(world, samples, None, own)
             names = from_rank_0(world, lambda: [site_of(samples, own), fingerprint(samples, shown, own)])
             if any(name in notes[LEDGER]["sizes"] for name in names):
-                return asked, samples
+                return of_a_site(asked, samples)
     is_split = asked is as_own or asked.data in NAMES or schema is None
     samples = read(asked) if is_split else samples_for(world, asked, run, schema, "score")
     marked = split or _marked_now(world, lambda: read(replace(own, progress="none")))
@@ -79,13 +98,9 @@ def unseen_samples(
     if not (is_split or is_new):  # they may be the run's own data in another place
         with suppress(UsageError):
             if saved.origin.data and is_as_in_run(replace(as_own, progress="none")):
-                return as_own, read(as_own)
+                return of_a_site(as_own, read(as_own))
     if is_seen:
-        raise UsageError(
-            f"{asked.data_dir or asked.data}: {run} has trained on many of these samples, expected only others; give "
-            f"--data those that it has not seen, or its own data as they were",
-            agreed=True,
-        )
+        raise trained_on()
     return asked, samples
 
 

@@ -227,7 +227,7 @@ class Rounds:
         base: Result,
         name: str,
         following: Callable[[Arrays, int], tuple[Result, Arrays]],
-        write_best: Callable[[Path, Path, Mapping[str, Any]], None],
+        write_weights: Callable[..., None],
     ) -> None:
         """Make the result that follows `base`, unless another member has done so.
 
@@ -235,7 +235,7 @@ class Rounds:
             base: The result from which the round has started.
             name: That of this member.
             following: Returns the next result with its velocity, given that of `base` and the oldest round left.
-            write_best: Writes the weights of a result's folder into a file, with a note about their score.
+            write_weights: Writes the weights of a result's folder into a file, and the score of best ones.
         """
         if _exists(self._of(base.number + 1)):
             return
@@ -250,10 +250,14 @@ class Rounds:
                 draft.mkdir()
                 self.share(draft)  # at once: others must be able to delete it if this member dies
                 if (best := result.ledger["best"]) != (earlier := base.ledger.get("best", {})):
-                    write_best(folder, draft / self.run.best.name, best)
-                    if earlier and earlier["sites"] != best["sites"] and _exists(self.run.best):  # not comparable
+                    write_weights(folder, draft / self.run.best.name, best)
+                    has_new_site = result.ledger["scored_by"] != base.ledger.get("scored_by")
+                    if earlier and has_new_site and _exists(self.run.best):
                         kept = self.run.best.with_stem(f"best-{earlier['step']:d}")
                         self.publish(base.number, kept, partial(shutil.copy, self.run.best, follow_symlinks=False))
+                if not earlier and base.ledger["samples"] and result.ledger["sizes"] != base.ledger["sizes"]:
+                    kept = self.run.best.with_stem(f"before-{base.origin.step:d}")  # in case that the new site harms
+                    self.publish(base.number, kept, partial(write_weights, folder))
                 frozen = {file.path.name: file.nbytes for file in base.files if file.path.parent == self.run.frozen}
                 _write_result(draft, result, velocity, frozen)
                 self.share(*draft.iterdir())

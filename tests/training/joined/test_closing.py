@@ -1,5 +1,7 @@
 """What closing a round computes, against the formulas of FedAvg and DiLoCo."""
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 
@@ -14,8 +16,8 @@ def report(data="a", size=100, steps=4, batch=8):
 
 
 @pytest.fixture
-def rounds(tmp_path):
-    ledger = Ledger("run", Rules(4, 0.7, 0.9, 100, 0, 8), {"a": 100})
+def rounds(tmp_path, request):
+    ledger = Ledger("run", Rules(4, 0.7, 0.9, 100, 0, 8, **getattr(request, "param", {})), {"a": 100})
     first = Result(0, Origin(0, 1, 1, {JOINED: True}, None), b"", {"values/w": np.ones(3, np.float32)}, ledger.stored())
     rounds = Rounds(tmp_path)
     rounds.create(first, {}, lambda run: None)
@@ -41,6 +43,18 @@ def test_the_outer_step_is_nesterovs(rounds):
         gradient = 0.75 * changes[0] + 0.25 * changes[1]
         velocity = 0.9 * velocity + gradient
         weights -= 0.7 * (gradient + 0.9 * velocity)
+        np.testing.assert_allclose(result.arrays["values/w"], weights, rtol=1e-5, atol=1e-6)
+
+
+@pytest.mark.parametrize("rounds", [{"adapts": True}], indirect=True)
+def test_by_default_the_momentum_grows_as_far_as_the_members_bear_and_the_last_round_takes_their_mean(rounds):
+    weights, velocity = np.ones(3), np.zeros(3)
+    for number, changes in enumerate(np.random.default_rng(0).normal(size=(5, 2, 3)), 1):
+        own = replace(report(steps=4 if number < 5 else 1000), rates=(0.1, 0.1))
+        result = close(rounds, {"x": (changes[0], own), "y": (changes[1], own)})
+        momentum = {1: 0, 2: 1 - 2 ** (-2 / 3), 5: 0}.get(number, 0.5)
+        velocity = momentum * velocity + changes.mean(axis=0)
+        weights -= changes.mean(axis=0) + momentum * velocity
         np.testing.assert_allclose(result.arrays["values/w"], weights, rtol=1e-5, atol=1e-6)
 
 
@@ -81,3 +95,9 @@ def test_a_bad_change_is_left_out_and_named(rounds, change, spoil, why):
     np.testing.assert_allclose(result.arrays["values/w"], 1 - 0.7 * 1.9 * np.arange(3), rtol=1e-6)
     assert result.ledger["samples"] == 32
     assert f'"event": "bad is left out: {why}"' in rounds.run.metrics.read_text()
+
+
+def test_a_trained_run_that_knows_no_usual_change_leaves_out_a_lone_huge_one(rounds):
+    close(rounds, {"still": ([0, 0, 0], report())})
+    result = close(rounds, {"bad": ([0, 50, 0], report())})
+    np.testing.assert_array_equal(result.arrays["values/w"], 1)

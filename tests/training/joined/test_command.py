@@ -161,6 +161,26 @@ def test_no_command_scores_the_rows_that_any_site_has_trained_on(here, tmp_path)
             assert (code, "has trained on many" in err) == (2, True), (name, command)
 
 
+def test_a_site_that_would_train_on_the_held_out_rows_of_another_is_refused_and_that_one_goes_on(here, tmp_path):
+    for site, counts in ("first", (200, 60)), ("second", (150, 50)):
+        (tmp_path / site).mkdir()
+        for name, count in zip(("train", "val"), counts, strict=True):
+            write_site(tmp_path / site / f"{name}.csv", count)
+    with (tmp_path / "second/train.csv").open("a") as file:
+        file.write((tmp_path / "first/val.csv").read_text().partition("\n")[2])
+    assert here(*JOIN, "--data", "first", "--steps", 1)[0] == 0
+    assert "would train on many samples that common holds out" in here(*JOIN, "--data", "second")[2]
+    assert here("--join", "common", "--steps", 1)[0] == 0
+
+
+def test_a_site_with_ratings_on_another_scale_is_refused(here, tmp_path):
+    rows = np.random.default_rng(0).integers(1, [30, 30, 6], (400, 3))
+    for name, factor in ("stars", 1), ("points", 20):
+        np.savetxt(tmp_path / f"{name}.csv", rows * [1, 1, factor], "%d", ",", header="user,item,rating", comments="")
+    assert here(*JOIN, "--model", "dlrm", "--data", "stars.csv", "--steps", 1)[0] == 0
+    assert "ratings from 20 to 100, expected the run's scale" in here("--join", "common", "--data", "points.csv")[2]
+
+
 def leave(*jobs):
     for job in jobs:
         job.send_signal(signal.SIGUSR1)

@@ -231,6 +231,26 @@ def test_the_best_weights_before_a_new_site_stay_beside_those_of_all(tmp_path):
     assert kept.read_bytes() == before != (tmp_path / "best.safetensors").read_bytes()
 
 
+def test_the_best_weights_follow_the_sites_that_stay(tmp_path):
+    for samples, steps in (points(), 4), (points(seed=1), 12), (points(), None):
+        join(tmp_path, samples=samples, steps=steps, epochs=8, lr=0.01, callbacks=[callbacks.KeepBest()])
+    best = json.loads((tmp_path / "summary.json").read_text())["best"]
+    assert best["value"] == min(line["test_loss"] for line in lines(tmp_path, "epoch")[-4:])
+
+
+def test_a_site_whose_data_keep_growing_ends_the_run(tmp_path):
+    for count in range(96, 112, 4):
+        join(tmp_path, samples=points(count), steps=1)
+    join(tmp_path, samples=points(112))
+    assert (tmp_path / "summary.json").exists()
+
+
+def test_a_callback_may_log_any_name(tmp_path):
+    logging = type("Logging", (callbacks.Callback,), {"after_step": lambda self, run, done: run.log(event=2.0)})
+    join(tmp_path, callbacks=[logging()])
+    assert {line["event"] for line in lines(tmp_path, "step")} == {2.0}
+
+
 def test_a_member_whose_steps_reach_the_end_ends_the_run(tmp_path):
     join(tmp_path, steps=18)
     assert json.loads((tmp_path / "summary.json").read_text())["steps"] == 18

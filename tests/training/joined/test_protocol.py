@@ -194,10 +194,11 @@ def test_after_a_signal_a_member_does_not_wait_for_a_slow_site_and_its_change_co
 def test_a_small_site_alone_trains_only_its_share_and_the_large_one_ends_the_run(tmp_path, every, caplog):
     history = History(tmp_path, 200, every)
     history.ledger = replace(history.ledger, sizes={"data": 190, "small": 10})
-    small, large = history.start(0, 0.1, data="small"), history.start(500, 0.1)
+    *_, small = (history.start(100 * start, 0.1, data="small") for start in range(3))
+    large = history.start(500, 0.1)
     history.run()
     assert (small.has_ended, small.member.ledger.samples, large.has_ended) == (False, 10, True)
-    assert "start it again when the other sites are back" in caplog.text
+    assert "start it again once that site is back" in caplog.text
 
 
 def test_the_best_weights_are_those_of_the_lowest_loss_of_all_evaluations(tmp_path):

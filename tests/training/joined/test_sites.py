@@ -7,7 +7,7 @@ import pytest
 
 import mpitrain
 from mpitrain import callbacks, models, nn
-from mpitrain.data import Features, from_dataset
+from mpitrain.data import Features, Graph, from_dataset
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import Diverged, UsageError
 
@@ -57,7 +57,18 @@ def test_a_site_in_other_units_is_refused_before_its_first_step(tmp_path, make, 
     assert sorted(tmp_path.rglob("*")) == before
 
 
-def test_targets_in_other_units_are_refused(tmp_path):
+def test_a_column_that_is_mostly_zero_is_compared_too(tmp_path):
+    def site(seed, factor):
+        x, y = rows(seed)
+        x[:, 2] = factor * x[:, 0] * (x[:, 2] > 1.4)
+        return features(x, y)
+
+    join(tmp_path, site(0, 1))
+    with pytest.raises(UsageError, match="input 2 is mostly"):
+        join(tmp_path, site(1, 1000))
+
+
+def test_targets_in_other_units_are_refused_unless_the_user_says_that_they_are_right(tmp_path, monkeypatch):
     def site(seed, factor):
         x, _ = rows(seed)
         return {"samples": features(x, factor * x[:, :1] / 50), "model": network(3, 1), "task": models.NUMBERS}
@@ -65,7 +76,37 @@ def test_targets_in_other_units_are_refused(tmp_path):
     join(tmp_path, **site(0, 1))
     assert join(tmp_path, **site(1, 3))["member"]["rounds"] == 1
     with pytest.raises(UsageError, match="target is mostly"):
-        join(tmp_path, **site(2, 100))
+        join(tmp_path, **site(2, 0.01))
+    monkeypatch.setenv("MPITRAIN_ANY_UNITS", "1")
+    assert join(tmp_path, **site(2, 0.01))["member"]["rounds"] == 1
+
+
+def test_the_weights_before_a_new_site_are_kept_also_before_the_first_evaluation(tmp_path):
+    x, y = rows(1)
+    join(tmp_path, features(*rows(0)))
+    before = mpitrain.load(tmp_path, network()).predict(x)
+    join(tmp_path, features(x, 3 - y), 40)
+    options = {"lr": 0.1, "global_batch": 16, "init_weights": tmp_path / "before-8.safetensors"}
+    again = mpitrain.Trainer(SoloWorld(), network(), models.CLASSES, features(*rows(0)), **options)
+    np.testing.assert_allclose(again.predict(x), before, rtol=1e-5)
+
+
+def test_graphs_in_another_order_are_refused_and_other_graphs_join(tmp_path):
+    class Summing(nn.Module):
+        def __init__(self):
+            self.head = nn.Linear(3, 4)
+
+        def __call__(self, graphs):
+            return self.head(graphs.nodes["x"].reshape(-1, 2, 3).sum(axis=1))
+
+    def graphs(seed):
+        x, y = rows(seed)
+        return [(Graph({"x": x[at : at + 2] / 50}, [[0], [1]]), y[at]) for at in range(238)]
+
+    for seed in 0, 1:
+        join(tmp_path, from_dataset(graphs(seed), 0.2), 2, Summing())
+    with pytest.raises(UsageError, match="has trained on many samples"):
+        join(tmp_path, from_dataset(graphs(0)[::-1], 0.2), 2, Summing())
 
 
 @pytest.mark.parametrize("first", [1, *(pytest.param(one, marks=pytest.mark.thorough) for one in (5, 7, 9))])

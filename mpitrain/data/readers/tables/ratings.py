@@ -189,6 +189,8 @@ def _least_liked(table: Table, targets: Sequence[Column], prepared: Prepared) ->
         return 1.0 if low in (-1, 0) and high == 1 and table.profile(targets[0].name).distinct <= 2 else Schema.liked
     if targets and schema.liked == 1 < high:
         raise UsageError(f"{table.request.path}: {targets[0].name} up to {high:g}, expected 0 or 1 as in training")
+    if targets and table.request.purpose == "train" and low >= schema.liked and high > 5:  # as a joined run's site may
+        raise UsageError(f"{table.request.path}: ratings from {low:g} to {high:g}, expected the run's scale of 1 to 5")
     return schema.liked
 
 

@@ -35,21 +35,21 @@ from mpitrain.engines.agreement import agreed, from_rank_0, gathered_values, pat
 from mpitrain.errors import UsageError
 from mpitrain.nn.notes import notes_on
 from mpitrain.nn.omitted_weights import checksum_of
-from mpitrain.training.batches.held_out import split_of, with_earlier
+from mpitrain.training.batches.held_out import held_out_marks, split_of, with_earlier
 from mpitrain.training.batches.same_data import fingerprint, site_of
 from mpitrain.training.description.changes import Change, StoredRun, stored
 from mpitrain.training.description.options import Options, every
 from mpitrain.training.loop.callbacks import Callback, KeepBest
-from mpitrain.training.loop.joined.admission import another_run, best_by, read_as_in_run, refuse_differences
+from mpitrain.training.loop.joined.admission import RULE, another_run, best_by, read_as_in_run, refuse_differences
 from mpitrain.training.loop.joined.ledger import Ledger, Report, Rules
 from mpitrain.training.loop.joined.member import Member
 from mpitrain.training.loop.joined.member_loop import MemberLoop, arrays_of
 from mpitrain.training.loop.joined.same_program import difference_from, readings_of
-from mpitrain.training.loop.joined.units import Ranges, other_unit, ranges_of
+from mpitrain.training.loop.joined.units import ANY_UNITS, Ranges, other_unit, ranges_of
 from mpitrain.training.loop.signals import Signals
 from mpitrain.training.loop.start import OpenFolder
 from mpitrain.training.loop.steps import Periods
-from mpitrain.training.store.checkpoint import FROZEN, Origin, Weights, read, write_weights
+from mpitrain.training.store.checkpoint import FROZEN, Origin
 from mpitrain.training.store.experiment import Experiment, options_of_program, plain_settings
 from mpitrain.training.store.rounds import JOINED, Result, Rounds
 from mpitrain.training.store.run_folder import RunFolder, write_whole
@@ -164,7 +164,8 @@ class Joining:
         origin = Origin(0, 1, 1, description, trainer.form, data)
         schema = b"" if (own := schema_in(trainer.samples)) is None else own.to_json().encode()
         experiment = Experiment(type(trainer.model).__name__, ledger.steps, settings=plain_settings(settings or {}))
-        experiment.options = {} if self.options else options_of_program(description) | dict(self._rule)
+        shown = {name: self._rule[name] for name in (RULE[:1] if rules.adapts else RULE)}
+        experiment.options = {} if self.options else options_of_program(description) | shown
         split = _split_of_site(trainer, about, with_earlier(trainer.main_learner.split_at_start))
         ranges = ranges_of(trainer.samples, trainer.options)
         notes = notes | {"inputs": notes_on(trainer.model).input_shapes, "split": split, "ranges": ranges}
@@ -200,11 +201,14 @@ class Joining:
             samples = agreed(self.world, lambda: read_as_in_run(trainer, shapes, known.schema, known.form))
             if samples is not trainer.samples:
                 trainer.use(samples)
+        if os.environ.get(ANY_UNITS) == "1":
+            return
         if found := from_rank_0(
             self.world, lambda: other_unit(known.ranges, ranges_of(trainer.samples, trainer.options))
         ):
             raise UsageError(
-                f"{trainer.batches.name}: {found}, as at the site that has begun {self.path}; convert it to that unit",
+                f"{trainer.batches.name}: {found}, as at the site that has begun {self.path}; convert it to that "
+                f"unit; if it has that unit, set {ANY_UNITS}=1, but such a range may harm the model",
                 agreed=True,
             )
 
@@ -261,7 +265,7 @@ class Joining:
             summary["shown_score"] = score.shown(scores[score.key])
         rounds.announce(member.base)
         last = rounds.run.checkpoints / str(number)
-        rounds.publish(number, rounds.run.weights, lambda path: write_weights(path, Weights(read(last))))
+        rounds.publish(number, rounds.run.weights, partial(member.worker.write_weights, last))
         content = summary_json(merge_summaries(summary, added))
         rounds.publish(number, rounds.run.summary, lambda path: write_whole(path, content))
 
@@ -269,7 +273,8 @@ class Joining:
 def _split_of_site(trainer: BaseTrainer, about: Report, earlier: Sequence[Mapping[str, Any]] = ()) -> dict[str, Any]:
     """Return the `split_of` a member's samples, with the name of its site; nothing if they have no checksums."""
     split = split_of(trainer.samples, earlier)
-    return split and split | {"site": about.data}
+    marks = {"held_out_marks": held_out_marks(trainer.samples)} if split.get("marks") else {}
+    return split and split | marks | {"site": about.data}
 
 
 def with_tuples(values: Mapping[str, Any]) -> dict[str, Any]:

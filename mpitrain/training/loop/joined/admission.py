@@ -9,12 +9,13 @@ from typing import Any
 from mpitrain.base.messages.log import logger
 from mpitrain.base.messages.spelling import named, spelled, worded
 from mpitrain.data.samples.schema import Schema
+from mpitrain.engines.agreement import from_rank_0
 from mpitrain.errors import UsageError
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.models.task import Task
 from mpitrain.parallel.strategies.catalogue import STRATEGIES
 from mpitrain.parallel.strategies.maker import Maker
-from mpitrain.training.batches.held_out import holds_out_trained
+from mpitrain.training.batches.held_out import holds_out_trained, trains_on_held_out
 from mpitrain.training.description.changes import Change, StoredRun, changes
 from mpitrain.training.description.fields import declarations
 from mpitrain.training.description.options import DataOptions, Options
@@ -80,7 +81,8 @@ def rule_of(making: Maker, options: Options) -> dict[str, Any]:
         raise UsageError(f"{kind}({name}=...): expected none with {join}; omit it")
     parameters = inspect.signature(making.kind).parameters
     defaults = {name: parameters[name].default for name in RULE if name in parameters} | OUTER[kind]
-    return {name: making.arguments.get(name, defaults[name]) for name in RULE}
+    adapts = kind == "diloco" and making.arguments.keys().isdisjoint(RULE[1:])
+    return {name: making.arguments.get(name, defaults[name]) for name in RULE} | {"adapts": adapts}
 
 
 def check_program(trainer: BaseTrainer, callbacks: Sequence[Callback]) -> None:
@@ -109,12 +111,20 @@ def best_by(task: Task, callbacks: Sequence[Callback]) -> tuple[str, int]:
     return keeper.metric, 1 if is_higher else -1
 
 
-def refuse_trained_rows(trainer: BaseTrainer, path: Path, splits: Sequence[Mapping[str, Any]]) -> None:
-    """Raise `UsageError` if a member holds out samples that the run in `path` has trained on. Collective."""
+def refuse_shared_rows(trainer: BaseTrainer, path: Path, splits: Sequence[Mapping[str, Any]]) -> None:
+    """Raise `UsageError` if this member holds out samples that others train on, or the other way round. Collective.
+
+    `splits` are those of the other sites of the run in `path`, and of the runs that have given its first weights.
+    """
+    found = ""
     if holds_out_trained(trainer.world, trainer.samples, splits):
+        found = f"{path} has trained on many samples that this job holds out"
+    elif from_rank_0(trainer.world, lambda: trains_on_held_out(trainer.samples, splits)):
+        found = f"this job would train on many samples that {path} holds out"
+    if found:
         raise UsageError(
-            f"{trainer.batches.name}: {path} has trained on many samples that this job holds out, expected none; keep "
-            f"the data in their old order, with new samples at the end, and give no sample to two sites",
+            f"{trainer.batches.name}: {found}, expected none; keep the data in their old order, with new samples at "
+            f"the end, and give no sample to two sites",
             agreed=True,
         )
 
@@ -143,6 +153,8 @@ def _rule_changes(theirs: Rules, own: Rules) -> Iterator[Change]:
     for name in RULE:
         if getattr(theirs, name) != getattr(own, name):
             yield Change.of(f"{name}={getattr(one, name)} in the strategy" for one in both)
+    if theirs.adapts and not own.adapts:  # the other way round, the run may have begun with earlier defaults
+        yield Change("diloco's default outer step", "outer_lr or momentum in the strategy")
     if theirs.length_option != own.length_option:  # of two lengths, the longer one counts
         yield Change.of(spelled(one.length_option, getattr(one, one.length_option)) for one in both)
     if (theirs.metric, theirs.sign) != (own.metric, own.sign):

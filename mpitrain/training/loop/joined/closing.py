@@ -19,9 +19,9 @@ import numpy as np
 from mpitrain.base.files import FAULTS
 from mpitrain.data.wording import counted
 from mpitrain.errors import UsageError
-from mpitrain.parallel.strategies.diloco import outer_step
+from mpitrain.parallel.strategies.diloco import Settings, adapted_settings, outer_step
 from mpitrain.training.batches.held_out import with_earlier
-from mpitrain.training.loop.joined.ledger import MINORITY, VALUES, Ledger, Report, Rules
+from mpitrain.training.loop.joined.ledger import MUCH_LARGER, VALUES, Ledger, Report
 from mpitrain.training.store.checkpoint import LAYERS, STATISTICS, run_notes
 from mpitrain.training.store.rounds import Arrays, Result, read_change
 from mpitrain.training.upgrade.joined import without_paces
@@ -85,14 +85,18 @@ def next_result(
             left_out[name] = "its file is damaged, or cannot be read"
         except FAULTS as error:
             left_out[name] = str(error)
-    left_out |= dict.fromkeys(too_large(given, base.arrays, before.usual), TOO_LARGE)
+    left_out |= dict.fromkeys(too_large(given, base.arrays, before), TOO_LARGE)
     given = {name: one for name, one in given.items() if name not in left_out}
     reports = {name: one.report for name, one in given.items()}
     before = before.lengthened(max((one.length for one in reports.values()), default=0))
 
     weights = weights_of(reports, before.rules.by_samples)
-    arrays, velocity = _moved(base.arrays, velocity, files, weights, before.rules)
     ledger = _following(before, reports, weights, seconds, eval_every)
+    arrays = base.arrays
+    if weights:
+        heaviest = max(weights, key=weights.__getitem__)
+        settings = _outer_settings(ledger, reports[heaviest].rates[0])
+        arrays, velocity = _moved(arrays, velocity, files, weights, heaviest, settings)
     ledger = replace(
         ledger,
         left_out=left_out,
@@ -103,7 +107,9 @@ def next_result(
     )
     notes = {**base.notes, "split": _with_sites(base.notes.get("split", {}), reports.values())}
     origin = base.origin._replace(step=ledger.step)
-    return Result(base.number + 1, origin, base.schema, arrays, ledger.stored(), notes), velocity
+    return Result(
+        base.number + 1, origin, base.schema, arrays, ledger.stored(), notes
+    ), velocity if ledger.rules.momentum or ledger.rules.adapts else {}
 
 
 # Which changes count
@@ -115,7 +121,7 @@ def _checked(change: Arrays, base: Arrays) -> Given:
     counts = report.size - 1, report.batch - 1, report.steps, report.samples, report.wants, report.held_out
     if not all(type(one) is int and one >= 0 for one in counts) or (report.samples and not report.steps):
         raise ValueError("its counts are wrong")
-    if not all(map(math.isfinite, (*report.means.values(), *report.scores.values()))):
+    if not all(map(math.isfinite, (*report.rates, *report.means.values(), *report.scores.values()))):
         raise ValueError("its results are not finite")
     for key in _averaged(base) if report.samples else ():
         if change[key].shape != base[key].shape:
@@ -140,34 +146,44 @@ def _typical(given: Iterable[Given]) -> float:
     return statistics.median_low([one.norm / one.rates for one in given if one.rates > 0] or [0.0])
 
 
-def too_large(given: Mapping[str, Given], base: Arrays, usual: float) -> Iterator[str]:
+def too_large(given: Mapping[str, Given], base: Arrays, before: Ledger) -> Iterator[str]:
     """Yield the members whose changes would destroy the model in `base`.
 
-    Such a change is `FAR` times as large as is `usual` for its learning rates; in the first round, as the others of
+    Such a change is `FAR` times as large as is usual for its learning rates; in the first round, as the others of
     that round. That alone may be healthy: a newcomer that brought new classes to a converged model made a change of
     thousands of times the usual, and four times the weights. So it must also be larger than the weights themselves;
     many times so, if the member's loss has fallen.
     """
-    most = FAR * (usual or _typical(given.values()))
     weights = _norm(base, VALUES)
-    most_statistics = FAR_STATISTICS * _norm(base, STATISTICS) if usual else 0.0  # at first they are only 0 and 1
+    is_trained = bool(before.samples and weights)  # a run of format 19 has no `usual` at first
+    most = FAR * (before.usual if is_trained else _typical(given.values()))
+    most_statistics = FAR_STATISTICS * _norm(base, STATISTICS) if is_trained else 0.0  # at first they are only 0 and 1
     for name, one in given.items():
         limit = max(most * one.rates, weights * (FAR_FROM_WEIGHTS if one.report.has_learnt else 1))
-        if (most and one.norm > limit) or 0 < most_statistics < one.statistics:
+        if ((most or is_trained) and one.norm > limit) or 0 < most_statistics < one.statistics:
             yield name
 
 
 # The next result
 
 
+def _outer_settings(after: Ledger, lr: float) -> Settings:
+    """Return the settings of the outer step that leads to the ledger `after`, at the schedule's rate `lr`."""
+    if not after.rules.adapts:
+        return Settings(lr, after.rules.outer_lr, after.rules.momentum)
+    return adapted_settings(lr if after.samples < after.total else 0.0, after.peak_lr, after.rounds, after.replicas)
+
+
 def _moved(
-    base: Arrays, velocity: Arrays, files: Mapping[str, Path], weights: Mapping[str, float], rules: Rules
+    base: Arrays,
+    velocity: Arrays,
+    files: Mapping[str, Path],
+    weights: Mapping[str, float],
+    heaviest: str,
+    how: Settings,
 ) -> tuple[Arrays, Arrays]:
-    """Return the arrays and the velocity after the outer step. Attributes of layers are the heaviest member's."""
-    if not weights:
-        return base, velocity
+    """Return the arrays and the velocity after the outer step. Attributes of layers are the `heaviest` member's."""
     means = {key: np.zeros_like(base[key]) for key in _averaged(base)}
-    heaviest = max(weights, key=weights.__getitem__)
     for name, weight in weights.items():
         change = read_change(files[name])
         for key, mean in means.items():
@@ -179,9 +195,9 @@ def _moved(
         start = base[key].copy()
         place = VELOCITY + key.removeprefix(VALUES)
         own = velocities[place] = velocity[place].copy() if velocity else np.zeros_like(start)
-        outer_step(start.reshape(-1), own.reshape(-1), means[key].reshape(-1), rules.outer_lr, rules.momentum)
+        outer_step(start.reshape(-1), own.reshape(-1), means[key].reshape(-1), how.outer_lr, how.momentum)
         means[key] = start
-    return means | attributes, velocities if rules.momentum else {}
+    return means | attributes, velocities
 
 
 def _with_sites(split: Mapping[str, Any], reports: Iterable[Report]) -> Mapping[str, Any]:
@@ -204,10 +220,13 @@ def _following(
     has_ended = before.samples >= before.total  # the round has only evaluated
     sizes = before.sizes if has_ended else {**before.sizes, **{one.data: one.size for one in reports.values()}}
     shares = sizes if before.rules.by_samples else dict.fromkeys(sizes, 1)
-    presence = sum(shares.get(data, 0) for data in {one.data for one in reports.values()}) / sum(shares.values())
+    present = {one.data for one in reports.values()} & shares.keys()
+    own = sum(shares[data] for data in present)
+    is_alone = bool(own) and any(shares[data] > MUCH_LARGER * own for data in shares.keys() - present)
+    share = math.ceil(own / sum(shares.values()) * replace(before, sizes=sizes).total)
     samples = effective_samples(reports, weights)
-    if presence < MINORITY:
-        samples = min(samples, math.ceil(presence * replace(before, sizes=sizes).total))
+    samples = min(samples, max(0, share - before.alone)) if is_alone else samples
+    alone = before.alone + samples if is_alone or not own else 0
     loss = samples * sum(weight * reports[name].means.get("loss", 0.0) for name, weight in weights.items())
     so_far = (0.0, 0, 0.0) if before.evaluates else before.trained
     staying = {} if has_ended else {name: one for name, one in reports.items() if not one.leaves}
@@ -216,8 +235,12 @@ def _following(
         sizes=sizes,
         samples=before.samples + samples,
         seconds=before.seconds + (seconds if samples else 0.0),
+        rounds=before.rounds + bool(weights),
+        replicas=max(1.0, 1 / sum(weight**2 for weight in weights.values())) if weights else before.replicas,
+        peak_lr=max([before.peak_lr, *(one.rates[1] for one in reports.values())]),
         sharing=samples / max(one.samples for one in reports.values()) if samples else before.sharing,
-        presence=presence,
+        alone=alone,
+        lacks_large_site=is_alone and alone >= share and before.samples + samples < before.total,
         cursors=cursors,
         tickets=tickets,
         members={name: before.members.get(name, 0) + one.steps for name, one in staying.items()},
@@ -236,7 +259,7 @@ def _scored(before: Ledger, reports: Mapping[str, Report]) -> dict[str, Any]:
     """Return the ledger's fields for the evaluation of the result `before`: the sites' mean, by their held-out samples.
 
     Only scores of the same sites can be compared. So the search for the best weights begins again with a new site, and
-    passes over the evaluations that a site has missed.
+    with one that is back. While a site is away, the others decide.
     """
     sites = {one.data: one for one in reports.values() if one.scores}
     if not (count := sum(one.held_out for one in sites.values())):
@@ -245,14 +268,18 @@ def _scored(before: Ledger, reports: Mapping[str, Report]) -> dict[str, Any]:
     scores = {name: sum(one.held_out / count * one.scores[name] for one in sites.values()) for name in names}
     metric = before.rules.metric
     best = before.best
-    own = {"metric": metric, "value": scores.get(metric), "loss": scores.get("loss", 0.0), "sites": sorted(sites)}
+    own = {data: [one.held_out, one.scores.get(metric), one.scores.get("loss", 0.0)] for data, one in sites.items()}
+    theirs = best.get("sites", {})
+    common = own.keys() & theirs.keys()
 
-    def rank(one: Mapping[str, Any]) -> tuple[float, float]:
-        return before.rules.sign * one["value"], -one["loss"]
+    def rank(of_sites: Mapping[str, Any]) -> tuple[float, float]:
+        counts, values, losses = np.array([of_sites[data] for data in sorted(common)]).T
+        return before.rules.sign * (counts @ values), -(counts @ losses)
 
-    has_more = not sites.keys() <= set(before.scored_by) or sites.keys() > set(best.get("sites", ()))
-    if metric in scores and (has_more or (own["sites"] == best["sites"] and rank(own) > rank(best))):
-        best = own | {"step": before.step, "epoch": before.epoch(before.evaluates == "epoch")}
+    begins_again = not common or own.keys() > common == theirs.keys() or not own.keys() <= set(before.scored_by)
+    if metric in scores and (begins_again or rank(own) > rank(theirs)):
+        position = {"step": before.step, "epoch": before.epoch(before.evaluates == "epoch")}
+        best = {"metric": metric, "value": scores[metric], "loss": scores.get("loss"), "sites": own, **position}
     return {"scores": scores | {"held_out": count}, "best": best, "scored_by": sorted({*before.scored_by, *sites})}
 
 

@@ -14,8 +14,8 @@ from mpitrain.training.upgrade.joined import without_paces
 VALUES = "values/"
 """The prefix of the trainable parameters among the arrays of a result."""
 
-MINORITY = 1 / 3
-"""Sites with less than this share of all samples cannot bring a run further alone than by their share."""
+MUCH_LARGER = 2
+"""While a site is away that has so many times the samples of those that are there, these train only their share."""
 
 
 class Rules(NamedTuple):
@@ -24,7 +24,8 @@ class Rules(NamedTuple):
     A round has at most `every` steps of a member. `epochs` are passes over the data of all; `schedule_steps`, unless it
     is 0, replaces them. The schedule counts steps of `batch` samples. `frozen` is a checksum of the frozen weights.
     With `sites_by_inputs`, data sets are known by `site_of`; in earlier runs, by their `fingerprint`.
-    The best weights are those with the highest `sign` times the held-out `metric`.
+    The best weights are those with the highest `sign` times the held-out `metric`. If the run `adapts`, diloco's
+    `adapted_settings` replace `outer_lr` and `momentum`.
     """
 
     every: int
@@ -38,6 +39,7 @@ class Rules(NamedTuple):
     sites_by_inputs: bool = False
     metric: str = "loss"
     sign: int = -1
+    adapts: bool = False
 
     @property
     def length_option(self) -> str:
@@ -58,6 +60,7 @@ class Report:
         samples: Their samples.
         wants: The number of batches that it asks for, from the common order of its data.
         means: The means of its steps, such as the loss, by their names in the metrics.
+        rates: The schedule's rate in its latest step, and the highest one so far.
         has_learnt: Whether the loss of its last steps is at most that of its first one.
         held_out: The number of samples on which it has evaluated the last result.
         scores: What that gave, by name.
@@ -76,6 +79,7 @@ class Report:
     samples: int = 0
     wants: int = 0
     means: Mapping[str, float] = field(default_factory=dict)
+    rates: tuple[float, float] = 0.0, 0.0
     has_learnt: bool = False
     held_out: int = 0
     scores: Mapping[str, float] = field(default_factory=dict)
@@ -101,10 +105,14 @@ class Ledger:
         sizes: The training samples of each data set that has taken part, by its checksum.
         samples: The `effective_samples` of all rounds.
         seconds: The time of all rounds.
+        rounds: The number of rounds in which members have trained.
+        replicas: As how many equal members those of the latest round count.
+        peak_lr: The schedule's highest rate so far.
         sharing: The samples of the latest round, over those of its busiest member.
         cursors: For each `Report.order`, the first batch that no member has got.
         tickets: The first and the end of the batches that a member gets now. It has all whose changes have counted.
-        presence: The share of all samples that the sites of the latest round have.
+        alone: The samples that small sites have added since a much larger one was last there.
+        lacks_large_site: Whether these are their whole share of the run, so that only that site can bring it further.
         members: The steps so far of each member that is to come to the next round.
         usual: The largest typical change of any round so far; see `closing.too_large`.
         left_out: Why the change of a member has not counted.
@@ -112,7 +120,7 @@ class Ledger:
         has_ended: Whether it is the last one.
         trained: The training loss summed over the samples since the last evaluation, those samples, and their seconds.
         scores: The latest evaluation, pooled over the data sets; with the number of samples as "held_out".
-        best: The metric, value, loss, step and epoch of the best weights, and the "sites" that have scored them.
+        best: The metric, value, loss, step and epoch of the best weights, and the scores of each of their "sites".
         scored_by: All sites that have ever scored a result.
         keep: The number of results that stay: the most that any member has asked for.
         oldest: The oldest round that may still have files.
@@ -124,10 +132,14 @@ class Ledger:
     sizes: Mapping[str, int]
     samples: int = 0
     seconds: float = 0.0
+    rounds: int = 0
+    replicas: float = 1.0
+    peak_lr: float = 0.0
     sharing: float = 1.0
     cursors: Mapping[str, int] = field(default_factory=dict)
     tickets: Mapping[str, tuple[int, int]] = field(default_factory=dict)
-    presence: float = 1.0
+    alone: int = 0
+    lacks_large_site: bool = False
     members: Mapping[str, int] = field(default_factory=dict)
     usual: float = 0.0
     left_out: Mapping[str, str] = field(default_factory=dict)

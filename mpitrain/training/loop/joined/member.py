@@ -33,13 +33,14 @@ from mpitrain.engines.agreement import from_rank_0, text_of
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.training.batches.held_out import with_earlier
 from mpitrain.training.loop.joined.closing import TOO_LARGE, next_result
-from mpitrain.training.loop.joined.ledger import MINORITY, VALUES, Ledger, Report
+from mpitrain.training.loop.joined.ledger import MUCH_LARGER, VALUES, Ledger, Report
 from mpitrain.training.store.rounds import Arrays, Result, Rounds
 from mpitrain.training.store.signs import BEAT, Signs
 from mpitrain.world import World
 
-OVERLAP = 4
-"""A member that waits for a result takes at most 1 / OVERLAP of a round's steps, which start from old weights."""
+OVERLAP = 20
+"""A member that waits for a result takes at most 1 / OVERLAP of a round's steps. They start from old weights: with a
+quarter, four members lost a fifth of what they had gained over one."""
 
 LOOKS, QUICKEST, LONGEST = 40, 0.005, 1.0
 """A member looks into the folder so many times in a round, but with pauses of at least and at most so many seconds."""
@@ -57,6 +58,9 @@ SPARE_BATCHES = 1 << 30
 class Worker(Protocol):
     """Has the model of a member. Its methods are collective; arrays are only given and returned on rank 0."""
 
+    rates: tuple[float, float]
+    """The schedule's rate in its latest step, and the highest one so far."""
+
     @property
     def wish(self) -> "Wish":
         """Whether this rank wants the member to leave."""
@@ -67,8 +71,8 @@ class Worker(Protocol):
     def load(self, arrays: Arrays, exactly: bool) -> None:
         """Go on with a model. Unless it does so `exactly`, layers keep their own attributes."""
 
-    def write_best(self, result: Path, path: Path, about: Mapping[str, Any]) -> None:
-        """Write the weights of a `result` into a file, with a note `about` their score. Only rank 0 calls this."""
+    def write_weights(self, result: Path, path: Path, best: Mapping[str, Any] | None = None) -> None:
+        """Write the weights of a `result` into a file; with their score, if they are the `best`. Only on rank 0."""
 
 
 class Wish(IntEnum):
@@ -131,7 +135,7 @@ class Member:
         self.wish = Wish.STAY
         self.has_given = False
         self.counted = 0
-        self._about = about
+        self.about = about
         self._eval_every = eval_every
         self._newer: Result | None = None
         self._tickets = deque(range(*self.ledger.tickets.get(name, (0, 0))))
@@ -142,7 +146,6 @@ class Member:
         self._looked = -math.inf
         self._round_seconds = 0.0  # of the last round
         self._left_out = 0  # changes in a row
-        self._samples_alone = 0  # by which a minority has brought the run further since the other sites have left
 
     def turns(self) -> Generator[Turn, Done, None]:
         """Yield what the worker is to do, and take what that gave; until the run ends, or the member has left."""
@@ -168,7 +171,9 @@ class Member:
             self.load(with_carried=True)
 
         left = (ledger.total - ledger.samples) / ledger.sharing  # this member's share of the samples
-        quota = min(ledger.rules.every, math.ceil(left / self._about.batch))
+        quota = min(ledger.rules.every, math.ceil(left / self.about.batch))
+        if ledger.lacks_large_site and MUCH_LARGER * self.about.size < max(ledger.sizes.values()):
+            quota = 0  # the round only shows whether that site is back
         found = self._ask(self._look)
         while len(self._steps) < quota and not self.wish:
             if found is Next.RESULT or (found is Next.DUE and self._steps):
@@ -237,17 +242,18 @@ class Member:
         losses = [results["loss"] for _, results in steps if "loss" in results] or [0.0]
 
         def write() -> None:
-            is_known = any(one.get("site") == self._about.data for one in self.splits)
+            is_known = any(one.get("site") == self.about.data for one in self.splits)
             report = replace(
-                self._about,
+                self.about,
                 steps=len(steps),
                 samples=sum(samples for samples, _ in steps),
                 wants=0 if self.wish else max(0, 2 * self.ledger.rules.every - len(self._tickets)),
                 means={name: mean for name, mean in means.items() if math.isfinite(mean)},
+                rates=self.worker.rates,
                 has_learnt=statistics.median(losses[len(losses) * 3 // 4 :]) <= losses[0],
                 scores={name: score for name, score in scores.items() if math.isfinite(score)},
                 leaves=bool(self.wish),
-                split={} if is_known else self._about.split,
+                split={} if is_known else self.about.split,
             )
             start = self.base.arrays
             change = {key: start[key] - array if key.startswith(VALUES) else array for key, array in sent.items()}
@@ -262,9 +268,8 @@ class Member:
 
     def _take_result(self, sent: Arrays | None, steps: int) -> None:
         """Take the newer result. If the change of so many `steps`, to `sent`, has counted, the later steps are kept."""
-        before = self.ledger
         rounds, stored = from_rank_0(self.world, self._advance)
-        self.ledger = ledger = Ledger.of(stored).lengthened(self._about.length)
+        self.ledger = ledger = Ledger.of(stored).lengthened(self.about.length)
         self.has_given = False
         has_counted = sent is not None and rounds == 1 and self.name in ledger.tickets
         self.counted += has_counted
@@ -279,14 +284,12 @@ class Member:
         now = self.worker.arrays() if self._steps else {}
         self._carried = {key: now[key] - sent[key] for key in now if sent and key.startswith(VALUES)}
 
-        is_alone = has_counted and ledger.presence < MINORITY and ledger.samples < ledger.total
-        self._samples_alone = self._samples_alone + ledger.samples - before.samples if is_alone else 0
-        if is_alone and self._samples_alone >= ledger.presence * ledger.total and not self.wish:
+        if has_counted and ledger.lacks_large_site and not self.wish:
             self.wish = Wish.LEAVE
             self._steps = []
             self._warn(
-                f"the sites that are there have {ledger.presence:.1%} of the samples, and have trained that share of "
-                f"the run alone; this job leaves, so start it again when the other sites are back"
+                "a much larger site is away, and the small ones have trained their share of the run; this job leaves, "
+                "so start it again once that site is back"
             )
 
     def _refuse_if_left_out(self) -> None:
@@ -294,9 +297,8 @@ class Member:
         why = self.ledger.left_out.get(self.name)
         if why == TOO_LARGE:
             raise Diverged(
-                f"{self.rounds.run.path}: the change of this job is left out, since {why}; the run has not been "
-                f"harmed; check this job's data, or begin a run with a lower learning rate",
-                True,
+                f"{self.rounds.run.path}: the change of this job is left out, since {why}; check this job's data, "
+                f"or begin a run with a lower learning rate"
             )
         if self._left_out == MOST_LEFT_OUT:
             raise UsageError(
@@ -330,12 +332,12 @@ class Member:
         self._newer = None
         self._round_seconds = time.monotonic() - self._began
         self.signs.pause = max(BEAT, self._pause)
-        for line in map(json.loads, self.base.ledger["lines"].splitlines()):
-            name = line.get("event", self.name).split()[0]
-            if name in self.base.ledger["left_out"] and "event" in line:
-                self._warn(line["event"])
+        lines = map(json.loads, self.base.ledger["lines"].splitlines())
+        for event in (line["event"] for line in lines if line["kind"] == "member"):
+            if (name := event.split()[0]) in self.base.ledger["left_out"]:
+                self._warn(event)
             elif name != self.name and not self.base.ledger["has_ended"]:
-                logger.info("round %d: %s", self.base.number, line["event"])
+                logger.info("round %d: %s", self.base.number, event)
         return rounds, self.base.ledger
 
     def _has_newer(self) -> bool:
@@ -352,7 +354,7 @@ class Member:
         """Look for a newer result, and whether the change is due. This is called between the steps of a round."""
         if self._has_newer():
             return Next.RESULT
-        return Next.DUE if self.rounds.is_due(self.base.number, self._about.data) else Next.NOTHING
+        return Next.DUE if self.rounds.is_due(self.base.number, self.about.data) else Next.NOTHING
 
     def _wait(self) -> Next:
         """Look after the change is given, and close the round if no living member is still to come.
@@ -384,5 +386,5 @@ class Member:
             self.signs.remove(name)
         seconds = now - self._began
         following = partial(next_result, self.base, files=changes, seconds=seconds, eval_every=self._eval_every)
-        self.rounds.close_round(self.base, self.name, following, self.worker.write_best)
+        self.rounds.close_round(self.base, self.name, following, self.worker.write_weights)
         return Next.RESULT if self._has_newer() else Next.NOTHING

@@ -23,8 +23,9 @@ from mpitrain.engines.agreement import first_rank, from_rank_0, vector_from
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.nn.marks import marks_of
+from mpitrain.parallel.strategies.diloco import adapted_settings
 from mpitrain.training.loop.callbacks import Callback
-from mpitrain.training.loop.joined.admission import refuse_trained_rows
+from mpitrain.training.loop.joined.admission import refuse_shared_rows
 from mpitrain.training.loop.joined.ledger import VALUES
 from mpitrain.training.loop.joined.member import Done, Member, Turn, Wish, Worker
 from mpitrain.training.loop.life import RunLife
@@ -86,6 +87,7 @@ class MemberLoop(TrainingLoop):
         with set_to(HAS_PROGRAM, False):  # no checkpoint needs the state of the program's callbacks and functions
             super().__init__(trainer, folder, callbacks)
         self.member = make_member(weakref.proxy(self))
+        self.rates = 0.0, 0.0
         self._turn: Turn | None = None
         self._own_steps: list[dict[str, float]] = []  # the run's metrics have only whole rounds
         self._checked_splits = 0
@@ -94,7 +96,7 @@ class MemberLoop(TrainingLoop):
         has_other_batch = trainer.global_batch != self.member.ledger.rules.batch
         self._first_ticket = trainer.global_batch * trainer.steps_an_epoch if has_other_batch else 0
         self.member.load(with_carried=False)
-        self._refuse_trained_rows()
+        self._refuse_shared_rows()
 
     # What the member needs
 
@@ -136,14 +138,14 @@ class MemberLoop(TrainingLoop):
         if (trainer.batches.last, trainer.batches.steps) != schedule:
             trainer.batches.end_at(*schedule)
 
-    def write_best(self, result: Path, path: Path, about: Mapping[str, Any]) -> None:
+    def write_weights(self, result: Path, path: Path, best: Mapping[str, Any] | None = None) -> None:
         """Write the weights of a `result` into a file; as any run does, without the pretrained ones under LoRA."""
         weights = Weights(saved := read(result))
         omitted = None
         if weights.frozen and omits_frozen(self.trainer):
             checksum = np.array([int(self.member.ledger.rules.frozen, 16)], np.uint64)
             omitted = Omitted(FrozenFiles(SoloWorld(), self.files, weights.frozen, {}, saved), checksum)
-        write_weights(path, weights, omitted, {key: one for key, one in about.items() if key != "sites"})
+        write_weights(path, weights, omitted, best and {key: one for key, one in best.items() if key != "sites"})
 
     # What the loop asks
 
@@ -195,7 +197,19 @@ class MemberLoop(TrainingLoop):
         ledger = self.member.ledger
         self._samples = min(self._turn.samples, ledger.total - 1)
         batches = [self._first_ticket + ticket for ticket in self._turn.tickets]
-        return {"batches": batches, "lr": partial(self.trainer.lr, ledger.step_at(self._samples))}
+        return {"batches": batches, "lr": partial(self._rate, ledger.step_at(self._samples))}
+
+    def _rate(self, step: int) -> float:
+        """Return the learning rate at a `step` of the run's schedule."""
+        ledger = self.member.ledger
+        lr = float(self.trainer.lr(step))
+        if not ledger.rules.adapts:
+            return lr
+        # The schedule counts the steps of all members. But each one's optimiser needs the whole warm-up.
+        if warmup := min(self.trainer.options.warmup_steps or 0, ledger.steps // 2):
+            lr *= max(step + 1, warmup) / max(step + 1, min(warmup * max(1, ledger.sharing), ledger.steps // 2))
+        self.rates = lr, max(lr, self.rates[1], ledger.peak_lr)
+        return adapted_settings(*self.rates, ledger.rounds + 1, ledger.replicas).local_lr
 
     def _note_step(self, done: StepDone) -> None:
         ledger = self.member.ledger
@@ -218,14 +232,16 @@ class MemberLoop(TrainingLoop):
         return False  # the member hears of a signal itself
 
     def _evaluate(self, totals: EpochTotals) -> Evaluation | None:
-        self._refuse_trained_rows()
+        self._refuse_shared_rows()
         return super()._evaluate(totals)
 
-    def _refuse_trained_rows(self) -> None:
-        """Raise `UsageError` if a site that has come since the last call trains on this member's held-out samples."""
+    def _refuse_shared_rows(self) -> None:
+        """Raise `UsageError` if this member shares samples with a site that has come since the last call."""
         splits = from_rank_0(self.world, lambda: self.member.splits[self._checked_splits :])
         self._checked_splits += len(splits)
-        refuse_trained_rows(self.trainer, self.files.path, splits)
+        refuse_shared_rows(
+            self.trainer, self.files.path, [one for one in splits if one.get("site") != self.member.about.data]
+        )
 
     def _call(self, hook: str, arguments: Callable[[], tuple[Any, ...]], agreeing: bool = False, **how: Any) -> None:
         """Call the callbacks. Raise `UsageError` if they change the model outside a step: a result would undo that."""

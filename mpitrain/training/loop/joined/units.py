@@ -18,8 +18,14 @@ from mpitrain.ops.tape.traced import flattened
 from mpitrain.training.batches.same_data import read_spread
 from mpitrain.training.description.options import Options
 
+ANY_UNITS = "MPITRAIN_ANY_UNITS"
+"""The environment variable by which a user says that a site's ranges are right."""
+
 MOST_SAMPLES, LEAST_SAMPLES, MOST_NUMBERS = 512, 4, 1 << 22
 """How much of a site is read."""
+
+LEAST_VALUES = 8
+"""The fewest values above its lowest one by which a column is compared."""
 
 SIZE, SPREAD, SHIFT = 20, 10, 10
 """The factors on a column's size and on its spread, and the spreads of distance, that mean another unit."""
@@ -37,11 +43,11 @@ def ranges_of(samples: Any, options: Options) -> Ranges:
     for label, names, array in _float_arrays(samples, options):
         values = array.reshape(-1, array.shape[-1] if array.ndim > 1 and array.shape[-1] <= MOST_CHANNELS else 1)
         count = values.shape[1]
-        quantiles = np.quantile(np.nan_to_num(values.astype(np.float64)), (0.1, 0.5, 0.9), axis=0)
-        is_dense = (values == np.min(values, axis=0)).mean(axis=0) < (1 if count <= FEW_CHANNELS else 0.05)
-        for at in np.flatnonzero(is_dense & (quantiles[2] > quantiles[0])).tolist():
+        for at, column in enumerate(np.nan_to_num(values.T.astype(np.float64))):
             name = names[at] if len(names) == count else f"{label}{f' {at}' if count > 1 else ''}"
-            ranges[name] = [float(f"{one:.4g}") for one in quantiles[:, at]]
+            own = column[column > column.min()]  # without the zeros of a sparse column
+            if len(own) >= (LEAST_VALUES if count <= FEW_CHANNELS else max(LEAST_VALUES, 0.95 * len(column))):
+                ranges[name] = [float(f"{one:.4g}") for one in np.quantile(own, (0.1, 0.5, 0.9))]
     return ranges
 
 
