@@ -99,9 +99,10 @@ class RankFunction:
         return Mark(self.name, self.points, self.points, text)
 
     def _mark_case(self, size: int, cases: Mapping[int, Answer]) -> Mark:
-        case, given = cases[size], self.given(size)
+        case = cases[size]
         if "fault" in case:
             return faulty(self, case)
+        given = self.given(size)
         if text := self._fault(given, case["ranks"]):
             return Mark(self.name, 0, self.points, text, printed=case["printed"])
         text = self._excess(given, case["ranks"], cases)

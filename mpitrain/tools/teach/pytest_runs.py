@@ -15,8 +15,11 @@ import pytest
 
 from mpitrain.programs import pytest_plugin
 
-LONGEST_LINE, LONGEST_TEXT = 200, 2000
-"""Letters that are kept of a failure's first line, and of all of it."""
+LONGEST_LINE = 200
+"""Letters of a failure that the table of marks shows."""
+
+LONGEST_TEXT = 2000
+"""Letters of a failure that are kept for JSON and Gradescope."""
 
 
 class Listener:

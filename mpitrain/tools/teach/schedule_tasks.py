@@ -128,7 +128,7 @@ Line = tuple[Step, int | None]
 
 
 class Written:
-    """In the place of the function that yielded steps in another process. `made_of`: each rank's, in one case."""
+    """Stands for the function that yielded steps in another process. `made_of` has each rank's steps."""
 
     def __init__(self, file: str, name: str, line: int, made_of: Sequence[Sequence[Line]]):
         self.__code__ = SimpleNamespace(co_filename=file, co_firstlineno=line, co_name=name)

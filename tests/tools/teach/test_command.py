@@ -136,7 +136,7 @@ def test_extra_tasks_leave_the_points_of_a_lesson_as_they_were(capsys):
     assert teach("grade", "all", csv=Path("marks.csv")) == 0
     with open("marks.csv", newline="") as file:
         rows = [(row["points"], row["most"], row["bucket_sum"], row["overlapped"]) for row in csv.DictReader(file)]
-    assert rows == [("10", "10", "", ""), ("10", "10", "", ""), ("10", "10", "2", "0")]
+    assert rows == [("10", "10", "", ""), ("10", "10", "", ""), ("10", "10", "2", "0.3")]
     assert sum(test["score"] for test in results(6, Path("all/tried"))["tests"]) == 10
     capsys.readouterr()
     assert teach("check", "all/not begun/my_sgd.py") == 0

@@ -21,7 +21,7 @@ def gradients(size: int, length: int = 264) -> list[list[np.ndarray]]:
 
 
 def sums(given: Any) -> list[np.ndarray]:
-    return [sum(own for (own,) in given)] * len(given)
+    return [np.sum([own for (own,) in given], axis=0)] * len(given)
 
 
 def ring_bytes(given: Any) -> int:
