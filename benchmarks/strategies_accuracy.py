@@ -24,7 +24,7 @@ one_peer_exponential, and ranks compute at 50 Gflop/s.
     adpsgd                  84.3 ± 0.7         246 KiB           0.79 s      2.1 s
     server                  83.4 ± 0.6         714 KiB           1.86 s     11.8 s
     local                   83.6 ± 0.8          87 KiB           0.25 s      0.8 s
-    diloco                  83.2 ± 0.4        59.6 KiB           0.21 s      0.4 s
+    diloco                  84.0 ± 0.3        59.6 KiB           0.21 s      0.4 s
     diloco+topk             82.7 ± 0.4        1.98 KiB           0.22 s      0.2 s
     diloco on a graph       83.0 ± 0.1        19.9 KiB           0.21 s      0.3 s
     diloco+topk on a graph  82.2 ± 0.2           312 B           0.22 s      0.2 s
