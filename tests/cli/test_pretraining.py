@@ -219,6 +219,7 @@ def test_a_stored_sweep_keeps_the_defaults_that_diloco_had_for_a_gpt(train, here
         shutil.rmtree("run/seed=1")
         assert here(*sweep)[0] == 0
         assert (stored("lr", "run/seed=1"), stored("weight-decay", "run/seed=1")) == (2 * 1e-3, 0.01)
+        assert stored("strategy", "run/seed=1") == "diloco(momentum=0.9)"
 
 
 @pytest.mark.parametrize("ranks", ["", "--virtual 3 --strategy gossip"])

@@ -14,9 +14,9 @@ class Accepted(NamedTuple):
 
 ACCEPTED = (
     Accepted(
-        "command-.*-model-gpt-.*-strategy-diloco",
+        "command-.*-strategy-diloco.*",
         "fresh: .*",
-        "diloco keeps the rate and the decay of a recipe with AdamW. Stored runs keep theirs.",
+        "diloco keeps the rate and the decay of a recipe with AdamW, and adapts its momentum. Stored runs keep theirs.",
     ),
     Accepted(
         "combination-03",

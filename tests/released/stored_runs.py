@@ -53,6 +53,7 @@ RECIPES = {
     "pretraining": Recipe(3, 20, f"{GPT} --strategy gossip --lr 0.01 --min-lr 0.001 --betas 0.9 0.95"),
     "tracking": Recipe(3, 13, f"{TINY} --strategy tracking --topology star"),
     "relaysum": Recipe(3, 13, f"{TINY} --strategy relaysum"),
+    "diloco": Recipe(3, 13, f"{TINY} --strategy diloco(every=3)"),
     "sparse_loco": Recipe(2, 13, f"{TINY} --strategy diloco(every=3) --compress topk"),
     "batch_norm": Recipe(2, 13, f"{WAV} --epochs 3"),
     "batch_norm_local": Recipe(3, 13, f"{WAV} --epochs 3 --batch-norm local"),

@@ -64,6 +64,7 @@ ONE_OF_EACH_FORMAT = [
     "format17/runs/fit_history",
     "format18/runs/pretraining",
     "format19/runs/fedavg",
+    "format20/runs/diloco",
 ]
 """The runs that `make test` also resumes: those of the command line on virtual ranks, and programs on real ones."""
 OF_PROGRAMS = [run for run in ONE_OF_EACH_FORMAT if RUNS[run]["made_by"].endswith(".py")]
@@ -116,6 +117,15 @@ def test_a_run_that_jobs_have_joined_evaluates_as_it_did_and_takes_another_job(h
     options = "--data inputs/plants.csv --hidden 4 --lr 0.02 --strategy diloco(every=4) --join joined"
     assert here(*options.split())[0] == 0
     assert "accuracy 100.00%  (step 240)" in here("eval", "joined")[1]
+
+
+def test_a_joined_run_gives_its_best_weights_and_its_options(here, tmp_path):
+    shutil.copytree(HERE / "format20/joined", tmp_path / "joined")
+    shutil.copytree(HERE / "inputs", tmp_path / "inputs")
+    assert "loss 0.6591, accuracy 85.71%  (step 20)" in here("eval", "joined")[1]
+    assert "loss 0.7200, accuracy 80.95%  (step 18)" in here("eval", "joined", "--best")[1]
+    assert here("--join", "joined")[0] == 0
+    assert "(step 240)" in here("eval", "joined")[1]
 
 
 def test_every_format_has_a_stored_run():

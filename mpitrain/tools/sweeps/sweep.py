@@ -165,7 +165,10 @@ class Sweep:
 
 
 def _with_defaults_of_strategy(config: Config) -> Config:
-    """Return the options with the strategy's defaults in the place of those that are omitted."""
+    """Return an old sweep's options, with the defaults that its strategy had then in the place of omitted ones."""
+    name, _, settings = config.strategy.removesuffix(")").partition("(")
+    if name == "diloco" and not (config.topology or config.compress or "momentum" in settings or "graph" in settings):
+        config = replace(config, strategy=f"diloco({','.join(filter(None, (settings, 'momentum=0.9')))})")
     defaults = {name: value for name, value in config.of_strategy.items() if getattr(config, name, "") is None}
     return replace(config, **defaults, scale_lr=config.scale_lr or "lr" in defaults)
 
