@@ -12,12 +12,15 @@ from dataclasses import dataclass
 from fractions import Fraction
 from functools import partial
 from operator import index
-from typing import Any, NamedTuple, NoReturn
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from mpitrain.base.array import CONTAINERS
 from mpitrain.base.messages.python_guesses import WorldGuesses
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import GraphLike, gossip_named, round_of
+
+if TYPE_CHECKING:
+    from mpitrain.base.packing import Packing
 
 __all__ = ["Activity", "Envelope", "Event", "Operation", "Plan", "Window", "Work", "World"]
 
@@ -267,14 +270,6 @@ class Window:
         raise NotImplementedError
 
 
-def _run_packed(call: Callable[..., Any], collective: str, container: Any, *arguments: Any) -> Any:
-    """Run a collective on all arrays of a list, tuple or dict, by a world's `call` for one. Return the container."""
-    from mpitrain.base.packing import Packing
-
-    Packing(collective, container).run(call, *arguments)
-    return container
-
-
 AT_ONCE = 8
 """How often a rank looks for what others do before it lets go of its core."""
 
@@ -322,7 +317,7 @@ class World(WorldGuesses):
             `buffer`.
         """
         if isinstance(buffer, CONTAINERS):
-            return _run_packed(self._run, "allreduce", buffer, algorithm, op)
+            return self._run_packed("allreduce", buffer, algorithm, op)
         return self._run("allreduce", buffer, algorithm, op)
 
     def start_allreduce(self, buffer: Array, op: Any = "sum", *, algorithm: AlgorithmLike = "auto") -> Work:
@@ -383,7 +378,7 @@ class World(WorldGuesses):
             `buffer`.
         """
         if isinstance(buffer, CONTAINERS):
-            return _run_packed(self._run, "bcast", buffer, algorithm, "sum", root)
+            return self._run_packed("bcast", buffer, algorithm, "sum", root)
         return self._run("bcast", buffer, algorithm, "sum", root)
 
     def start_bcast(self, buffer: Array, root: int = 0, *, algorithm: AlgorithmLike = "auto") -> Work:
@@ -656,7 +651,7 @@ class World(WorldGuesses):
     def gossip(
         self, buffer: Array, round: int | None = None, *, algorithm: GraphLike = "one_peer_exponential"
     ) -> Array:
-        """Average this rank's array with those of a few neighbours. A rank waits only for these.
+        """Average this rank's array with those of a few neighbours. Between nodes, a rank waits only for these.
 
         Args:
             buffer: this rank's array, contiguous; or a list, tuple or dict of any arrays. The result overwrites it.
@@ -668,7 +663,7 @@ class World(WorldGuesses):
             `buffer`.
         """
         if isinstance(buffer, CONTAINERS):
-            return _run_packed(self._run, "gossip", buffer, self._round_of(algorithm, round))
+            return self._run_packed("gossip", buffer, self._round_of(algorithm, round))
         return self._run("gossip", buffer, self._round_of(algorithm, round))
 
     def start_gossip(
@@ -743,6 +738,17 @@ class World(WorldGuesses):
         return self._bound(
             collective, buffer, algorithm, op, root, counts, received, received_counts, kept=True, engine=engine
         )
+
+    def _run_packed(self, collective: str, container: Any, *arguments: Any) -> Any:
+        """Run a collective on all arrays of a list, tuple or dict, and return that container."""
+        self._packing(collective, container).run(self._run, *arguments)
+        return container
+
+    def _packing(self, collective: str, container: Any) -> "Packing":
+        """Return the arrays of a container, grouped into the calls that carry them."""
+        from mpitrain.base.packing import Packing
+
+        return Packing(collective, container)
 
     def _run(self, collective: str, *arguments: Any) -> Any:
         """Bind and run once; the arguments are those of `_bound`, by position."""

@@ -20,7 +20,7 @@ LARGE = 64 << 10
 
 
 class Packing:
-    """The arrays of a `container`, which may be nested, sorted by how they travel in one `collective`.
+    """The arrays of a `container`, which may be nested, grouped into the calls of a `collective` that carry them.
 
     Raises:
         TypeError: An item is no array, or the keys of a dict cannot be sorted.
@@ -48,8 +48,14 @@ class Packing:
         for array, copy in self._copies:
             array[...] = copy
 
+    def outline(self, item: Any) -> Any:
+        """Return a container with the shape of each array in its place, and the keys of each dict in their order."""
+        if isinstance(item, dict):
+            return {key: self.outline(item[key]) for key in sorted(item)}
+        return list(map(self.outline, item)) if isinstance(item, CONTAINERS) else as_array(item).shape
+
     def _add(self, container: Any) -> None:
-        """Sort in the arrays of a container. With small ones, this loop takes half the time of the whole call."""
+        """Add each array of a container to its group. With small ones, this loop takes half the time of the call."""
         keys = self._sorted_keys(container) if isinstance(container, dict) else range(len(container))
         kind = dtype = None
         for key in keys:

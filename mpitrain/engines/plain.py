@@ -29,8 +29,10 @@ def run(schedule: Schedule, data: np.ndarray, comm: MPI.Comm, op: Combiner = np.
     program = schedule.program(comm.rank)
     output = data.flatten()
     memory = lay_out(program, data.ravel(), output, dict.fromkeys(Space, even_lengths(data.size, schedule.chunks)))
-    for requests in execute(program, memory, comm, op, tag=0):
+    private = comm.Dup()  # so that no message of the program is taken for one of ours
+    for requests in execute(program, memory, private, op, tag=0):
         MPI.Request.Waitall(requests)
+    private.Free()
     return output
 
 

@@ -37,6 +37,7 @@ from mpitrain.world import AlgorithmLike, Array, Operation, Work, World
 
 if TYPE_CHECKING:
     from mpitrain.analysis.price.quick import Links
+    from mpitrain.base.packing import Packing
 
 
 def fitted(
@@ -180,6 +181,15 @@ class ScheduledWorld(World):
             if self.check is not None:
                 self.check.failed(call, error)
             raise
+
+    def _packing(self, collective: str, container: Any) -> "Packing":
+        """In checked mode, also compare the containers: packed, other keys or sizes could make the same calls."""
+        if self.check is None or not self.check.every:
+            return super()._packing(collective, container)
+        with self._telling(collective):
+            packing = super()._packing(collective, container)
+        self.check.agree(Signature.of(collective, {"arrays": packing.outline(container)}))
+        return packing
 
     @cached_property
     def _gossips(self) -> GossipRounds:

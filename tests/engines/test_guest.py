@@ -89,3 +89,48 @@ def test_a_guest_leaves_the_process_and_the_end_of_mpi_to_the_program(launch):
     job = launch(3, "-c", HOST)
     out, errors = job.communicate(timeout=LIMIT)
     assert (job.returncode, out.count("done"), errors) == (0, 3, "")
+
+
+BESIDE_MPI = """
+import os, time
+import numpy as np
+import pytest
+from mpi4py import MPI
+import mpitrain
+from mpitrain.collectives import ring
+from mpitrain.engines import plain
+from mpitrain.errors import CollectiveMismatch
+
+comm = MPI.COMM_WORLD
+with mpitrain.init(comm) as whole:
+    for world in whole, whole.split(0):
+        time.sleep(0.1 * comm.rank)
+        work = world.start_allreduce(np.ones(1 << 18), algorithm="ring")
+        if comm.rank == 0:
+            comm.recv(source=1)
+        assert work.wait()[0] == 2
+        if comm.rank == 1:
+            comm.send("go", 0)
+
+pending = comm.Isend(np.full(2, 1000.0), 1 - comm.rank, 0)
+assert plain.run(ring.allreduce.schedule(2), np.ones(4), comm).tolist() == [2] * 4
+comm.Recv(np.empty(2), 1 - comm.rank, 0)
+pending.Wait()
+
+os.environ["MPITRAIN_CHECK"] = "1"
+world = mpitrain.init(comm)
+for wrong in [np.ones(3 - comm.rank), np.ones(2 + comm.rank)], {"az"[comm.rank]: np.ones(1)}, [np.ones(1)] * comm.rank:
+    with pytest.raises(CollectiveMismatch, match="arrays"):
+        world.allreduce(wrong)
+with pytest.raises(TypeError if comm.rank else CollectiveMismatch):
+    world.allreduce([None if comm.rank else np.ones(1)])
+assert world.allreduce({"a": np.ones(1)})["a"] == 2
+print("done")
+"""
+
+
+@pytest.mark.jobs
+def test_a_guest_goes_on_beside_the_programs_messages_and_checked_mode_compares_containers(launch):
+    job = launch(2, "-c", BESIDE_MPI)
+    out, errors = job.communicate(timeout=LIMIT)
+    assert (job.returncode, out.count("done"), errors) == (0, 2, "")

@@ -147,9 +147,12 @@ class MPIWorld(ScheduledWorld):
         with WORKS.blocked():
             own = MPI.Intracomm(comm.Split(0, comm.Get_rank()))  # the clock's messages must not meet the program's
             try:
-                return cls(own, clock_offset(own), engine, agreed_tables(own, tuning))
+                world = cls(own, clock_offset(own), engine, agreed_tables(own, tuning))
             finally:
                 own.Free()
+        # The program may block in its own call of MPI while other ranks wait for one that it has started here.
+        world.progress.mode = mode_of(os.environ, several_nodes=True, threads=MANY_THREADS)
+        return world
 
     @property
     def library_comm(self) -> MPI.Intracomm:
@@ -255,6 +258,8 @@ class MPIWorld(ScheduledWorld):
         world = type(self)(MPI.Intracomm(part), self._clock_offset, self._engine_asked, self.tuning.tables)
         part.Free()
         world.is_guest = self.is_guest
+        if self.is_guest:
+            world.progress.mode = self.progress.mode
         world._node_rank_in_job = self.node_rank if self._node_rank_in_job is None else self._node_rank_in_job
         return world
 
