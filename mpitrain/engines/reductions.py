@@ -1,5 +1,6 @@
 """Arithmetic on arrays between messages: what a reduction does, bound to its arguments."""
 
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -58,9 +59,11 @@ def may_lose_nan(op: object, dtype: np.dtype) -> bool:
 
 
 def as_op(op: str | Op | Callable[[Any, Any], Any]) -> Op:
-    """An `Op` from its name, or from a function (left, right) -> array, which is taken not to commute."""
+    """Return the `Op` of a name, of mpi4py's `SUM` and its like, or of a function, which is taken not to commute."""
     if isinstance(op, Op):
         return op
+    if callable(op) and (mpi := sys.modules.get("mpi4py.MPI")) is not None:  # an import would start MPI
+        op = next((name for name in MPI_OPS if op is getattr(mpi, name.upper(), None)), op)
     if callable(op):
         name = getattr(op, "__name__", type(op).__name__)  # a repr may hold an address, which differs between ranks
         return Op(name, lambda left, right, out: np.copyto(out, op(left, right)), commutative=False)

@@ -104,8 +104,9 @@ from mpitrain.errors import CollectiveMismatch
 comm = MPI.COMM_WORLD
 with mpitrain.init(comm) as whole:
     for world in whole, whole.split(0):
+        assert world.allreduce(np.array([comm.rank, 0]), MPI.MAX).tolist() == [1, 0]
         time.sleep(0.1 * comm.rank)
-        work = world.start_allreduce(np.ones(1 << 18), algorithm="ring")
+        work = world.start_allreduce(np.ones(1 << 18), MPI.SUM, algorithm="ring")
         if comm.rank == 0:
             comm.recv(source=1)
         assert work.wait()[0] == 2
