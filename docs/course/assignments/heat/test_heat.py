@@ -7,7 +7,7 @@ comm = MPI.COMM_WORLD
 
 
 def part(whole):
-    return np.array_split(whole, comm.size)[comm.rank]
+    return np.array_split(whole, comm.size)[comm.rank].copy()
 
 
 @pytest.mark.mpi

@@ -14,6 +14,7 @@ def test_partners_know_each_other():
 @pytest.mark.mpi
 @pytest.mark.parametrize("count", [1, 2, 100])
 def test_all_numbers_are_sorted(count):
-    numbers = np.random.default_rng(count).permutation(count * comm.size).reshape(comm.size, count)
+    largest = count * comm.size - 1  # it comes first: a few random numbers may be sorted by chance
+    numbers = np.append(largest, np.random.default_rng(count).permutation(largest)).reshape(comm.size, count)
     found = comm.allgather(sort(comm, numbers[comm.rank].copy()))
     np.testing.assert_array_equal(np.concatenate(found), np.arange(count * comm.size))
