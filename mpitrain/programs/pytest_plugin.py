@@ -7,7 +7,7 @@ test that fails on one rank, or stops them all, ends the job, and the others go 
 
 import sys
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from typing import Any
 
 import pytest
@@ -120,6 +120,10 @@ class Job:
                 if self.broken:
                     return
             except (CollectiveMismatch, Deadlock) as error:
+                if not self.now:  # no test has begun: the ranks hang in an import
+                    report = pytest.CollectReport(f"[ranks={self.ranks}]", "failed", str(error), [])
+                    self.session.config.hook.pytest_collectreport(report=report)
+                    return
                 _, name, place = min(self.now.values())
                 self.tell(pytest.TestReport(name, place, {}, "failed", str(error), "call"))
             finally:
@@ -152,7 +156,7 @@ class Job:
         """A module that raises an error on these ranks: there will be no tests."""
         from mpitrain.programs.mpi.place import running
 
-        if not self.over:
+        if not self.over and running().job.kernel.task.ending is None:
             self.over = self.broken = True
             report.nodeid = f"{report.nodeid}[ranks={self.ranks}]"
             self.session.config.hook.pytest_collectreport(report=report)
@@ -203,6 +207,15 @@ class OfRank:
         items[:] = [item for item in items if job.ranks in job.chosen.ranks_of(item) and item.nodeid not in job.done]
         self._places = {item.nodeid: place for place, item in enumerate(items)}
         job.collected = len(items)
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_make_collect_report(self, collector: pytest.Collector) -> Generator[None, Any, Any]:
+        """Report an exit during an import as any other error there: pytest would end without its reason."""
+        try:
+            return (yield)
+        except SystemExit:
+            failure = collector.repr_failure(pytest.ExceptionInfo.from_current())
+            return pytest.CollectReport(collector.nodeid, "failed", failure, [])
 
     def pytest_collectreport(self, report: pytest.CollectReport) -> None:
         if report.failed:
