@@ -47,7 +47,7 @@ class Graded(NamedTuple):
     def reason(self) -> str:
         """Why points were lost, a line for each task; one line if all tasks have lost them for the same reason."""
         lost = {found.task: found.text.partition("\n")[0] for found in self.marks if found.points < found.most}
-        if len(lost) == len(self.marks) and len(set(lost.values())) == 1:
+        if len(lost) == sum(found.most > 0 for found in self.marks) and len(set(lost.values())) == 1:
             return next(iter(lost.values()))
         return "\n".join(f"{task}: {text}" for task, text in lost.items())
 
@@ -93,10 +93,13 @@ def grade_folder(folder: Path, ignored: Collection[Path] = ()) -> list[Graded]:
     return sorted(found, key=lambda one: (one.lesson, one.student.casefold()))
 
 
-def files_by_student(folder: Path, ignored: Collection[Path], modules: Sequence[str] = ()) -> dict[str, list[Path]]:
+def files_by_student(
+    folder: Path, ignored: Collection[Path], modules: Sequence[str] | None = None
+) -> dict[str, list[Path]]:
     """Return each student's files, without those that Macs, Jupyter and Python add.
 
-    `modules` are the names of what they were to write, if that is no lesson's exercise.
+    `modules` are the names of what they were to write, if that is no lesson's exercise. If it is empty, nothing shows
+    whether a folder holds several students: then each top folder is one.
     """
     left_out = {path.resolve() for path in ignored}
     paths = [
@@ -105,16 +108,18 @@ def files_by_student(folder: Path, ignored: Collection[Path], modules: Sequence[
         if not any(part.startswith((".", "__")) and part != "__init__.py" for part in path.relative_to(folder).parts)
         and path.resolve() not in left_out
     ]
-    return _students_in(folder, paths, modules)
+    return _students_in(folder, paths, modules or (), has_sections=modules is None or bool(modules))
 
 
-def _students_in(folder: Path, paths: Sequence[Path], modules: Sequence[str]) -> dict[str, list[Path]]:
+def _students_in(
+    folder: Path, paths: Sequence[Path], modules: Sequence[str], has_sections: bool = True
+) -> dict[str, list[Path]]:
     """Return the students of a folder and their files. `paths` are all that lie below it."""
     below = {
         top: [path for path in paths if top in path.parents] for top in paths if top.parent == folder and top.is_dir()
     }
     groups = {top: _students_in(top, inside, modules) for top, inside in below.items()}
-    of_sections = any(_is_a_class(found, top, modules) for top, found in groups.items())
+    of_sections = has_sections and any(_is_a_class(found, top, modules) for top, found in groups.items())
     students: dict[str, list[Path]] = {}
     for top, inside in below.items():
         if of_sections and groups[top] and not _has_own_exercise(top, inside, modules):

@@ -107,6 +107,18 @@ def test_a_function_that_ends_badly_costs_its_own_test(body, reason):
 
 
 @pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("line", "reason"),
+    [("raise SystemExit('needs 3')", "sums.py:2, 2 ranks: SystemExit: needs 3"), ("MPI.COMM_WORLD.recv()", "deadlock")],
+    ids=["exit", "deadlock"],
+)
+def test_an_import_that_ends_badly_has_its_reason(line, reason):
+    write({"test_sums.py": TESTS.partition("def test_double")[0], "all/Ana/sums.py": f"from mpi4py import MPI\n{line}"})
+    points, told = graded("2")["Ana"]
+    assert points == 0 and reason in told
+
+
+@pytest.mark.thorough
 def test_the_lecturers_helpers_fixtures_and_skips_are_kept():
     tests = """\
 import pytest
@@ -146,6 +158,64 @@ def test_students_are_found_by_the_tested_module(files, students):
     assert list(files_by_student(Path("all"), (), ["heat"])) == students.split()
 
 
+def test_without_a_known_module_each_top_folder_is_a_student():
+    write({"all/Ana/src/heat.py": "", "all/Ana/docs/conf.py": "", "all/Bo/heat.py": ""})
+    assert list(files_by_student(Path("all"), (), [])) == ["Ana", "Bo"]
+
+
+@pytest.mark.thorough
+def test_serial_tests_find_their_data_and_imports_and_a_skipped_one_counts_for_nobody():
+    tests = """\
+import pytest
+
+try:
+    import optional_package
+except ImportError:
+    pass
+
+
+def test_double():
+    from sums import double
+
+    assert double(int(open("data/five.txt").read())) == 10
+
+
+@pytest.mark.skipif(True, reason="not here")
+def test_elsewhere():
+    pass
+"""
+    write({"own/test_sums.py": tests, "own/data/five.txt": "5", "all/Bo/notes.txt": ""})
+    write({"all/Ana/src/sums.py": DOUBLE, "all/Ana/src/data": "", "all/Ana/docs/conf.py": ""})
+    found = graded("1", "own/test_sums.py,own/data/five.txt")
+    assert (found["Ana"], found["Bo"][0]) == ((1, ""), 0)
+    assert [one["most"] for one in json.loads(Path("marks.json").read_text())] == [1, 1]
+
+
+@pytest.mark.thorough
+def test_a_file_runs_on_the_given_ranks_only_and_an_exit_costs_one_number_of_them():
+    header = "from mpi4py import MPI\nassert MPI.COMM_WORLD.size > 1\n"
+    write({"test_sums.py": TESTS.partition("def test_double")[0], "conftest.py": "import sums"})
+    write({"all/Ana/sums.py": header + sums("return os._exit(1) if comm.size == 2 else comm.allreduce(x)")})
+    assert graded("2,3") == {"Ana": (1.5, "2 ranks: test_sums.py in test_total: the process ended with code 1")}
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("name", "stub", "points"),
+    [
+        ("heat", "exchange = diffuse = lambda comm, mine, *steps: mine", [0, 1, 0, 0]),  # 0 steps change nothing
+        ("sorting", "partner = sort = lambda comm, mine, *number: mine", [0, 0, 0, 0]),
+        ("kmeans", "from solution import nearest\nmove = lambda comm, points, centres: centres", [1, 0]),
+    ],
+    ids=["heat", "sorting", "kmeans"],
+)
+def test_a_function_that_does_nothing_fails_an_example_assignment(name, stub, points):
+    folder = COURSE / "assignments" / name
+    write({f"Ana/{name}.py": stub, "Ana/solution.py": (folder / "solution.py").read_text()})
+    marks = Assignment([folder / f"test_{name}.py"], "3").grade("Ana", list(Path("Ana").iterdir())).marks
+    assert [found.points for found in marks] == points
+
+
 def test_wrong_options_are_one_line():
     for arguments, options, told in (
         (("grade", "all"), {"tests": "none.py"}, "--tests none.py: No such file or directory: expected a file for"),
@@ -165,8 +235,13 @@ def test_wrong_options_are_one_line():
         ("def test(:", "--tests test_sums.py: .*SyntaxError"),
         (TESTS.replace("(3)", "('all')"), r"test_total: points\(all\): expected one number, 0 or more"),
         (TESTS, "all: no submissions there: expected files such as all/NAME/sums.py"),
+        ("import other\ndef test(): pass", "no test would run on 2 ranks: add @pytest.mark.mpi to .* or use --ranks 1"),
+        (
+            "import other, absent\ndef test(comm): pass",
+            "it imports absent, which is not installed and in no submission",
+        ),
     ],
-    ids=["no tests", "syntax", "points", "no students"],
+    ids=["no tests", "syntax", "points", "no students", "no mark", "no package"],
 )
 def test_the_lecturers_own_mistakes_give_no_marks(tests, told):
     write({"test_sums.py": tests, "all/Ana/other.py": ""})
