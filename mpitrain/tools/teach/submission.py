@@ -164,9 +164,9 @@ def prepare(path: str, question: Mapping[str, Any]) -> Answer:
     """Run what the student's code does outside its functions: should that never end, it is waited for only once."""
     if "files" not in question:
         guard()
-        load(path)
+        load_on_a_rank(path)
     else:
-        del os.environ["MPI4PY_RC_INITIALIZE"]  # pytest first imports the tests without virtual ranks
+        del os.environ["MPI4PY_RC_INITIALIZE"]  # tests without the mark mpi run on one real rank
         if question["kind"] == "run_test":
             by_pytest("collect", path, question)
     return {}
@@ -311,8 +311,19 @@ def load(path: str) -> dict[str, Any]:
         raise ScheduleError('it calls sys.exit(): put that below a line `if __name__ == "__main__":`') from None
 
 
+def load_on_a_rank(path: str) -> dict[str, Any]:
+    """Return what the file defines. One for mpi4py may ask for its rank at the top: it gets a virtual one."""
+    if b"mpi4py" in Path(path).read_bytes():
+        from mpitrain.programs.mpi.place import is_running
+        from mpitrain.programs.run import run
+
+        if not is_running():
+            return run(partial(load, path), 1, arguments=(path,)).outcome.results[0]
+    return load(path)
+
+
 def function_in(path: str, question: Mapping[str, Any]) -> Any:
-    found = load(path).get(question["function"])
+    found = load_on_a_rank(path).get(question["function"])
     if not callable(found):
         raise ScheduleError(f"{path} has no function {question['function']}")
     return found

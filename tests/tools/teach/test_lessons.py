@@ -91,6 +91,11 @@ def test_a_slip_in_gossip_gets_its_own_hint(task, right, wrong, told, tmp_path):
     assert not found.points and re.search(told, found.text)
 
 
+def test_a_ring_that_sums_integers_is_wrong(tmp_path):
+    code = solution(3.2).replace("    chunks = ", "    x = x.astype(np.int64)\n    chunks = ")
+    assert marked_task(tmp_path, 3.2, "ring_allreduce", code).points == 0
+
+
 def test_each_function_with_a_budget_is_tried_with_five_mistakes():
     tried = Counter((wrong.lesson, wrong.task) for wrong in WRONG_LINES)
     for number, lesson in LESSONS.items():
@@ -104,6 +109,8 @@ def test_each_function_with_a_budget_is_tried_with_five_mistakes():
         (1, "shift", "comm.rank", "comm.Get_rank()"),
         (1, "collect", "comm.size", "comm.Get_size()"),
         (3.2, "ring_allreduce", "(rank - k", "(rank + 1 - k"),
+        (3.2, "ring_allreduce", "import numpy as np\n",
+         "import numpy as np\nfrom mpi4py import MPI\n\nRANK = MPI.COMM_WORLD.Get_rank()\n"),
         (3.2, "tree_allreduce", "comm.Send(x, child)", "comm.Isend(x, child).Wait()"),
         (3.2, "tree_allreduce", "    theirs = np.empty_like(x)\n",
          "    theirs, distance = x.copy(), rank - (rank - 1) // 2\n"

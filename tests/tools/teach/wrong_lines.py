@@ -34,7 +34,7 @@ Hint: Each message needs two ranks at the same time: one sends to the other, whi
     WrongLines(3.2, "ring_allreduce", "the sum is a new array", 0, {
         "mine += theirs": "mine = mine + theirs",
     }, """\
-my_sendrecv.py:18, 3 ranks: rank 0 returns 81 at [0], expected 164
+my_sendrecv.py:18, 3 ranks: rank 0 returns 81.5 at [0], expected 165.5
 Hint: Add in the first lap, by +=, and replace in the second. Send on the chunk that came last.
 """),
     WrongLines(3.2, "ring_allreduce", "equal chunks only", 2.2, {
@@ -81,7 +81,7 @@ Hint: Halve the number of ranks that have a sum in each round. Then double the n
     WrongLines(3.2, "tree_allreduce", "nothing is added", 0, {
         "x += theirs": "x[:] = theirs",
     }, """\
-my_sendrecv.py:37, 3 ranks: rank 0 returns 66 at [0], expected 164
+my_sendrecv.py:37, 3 ranks: rank 0 returns 66.5 at [0], expected 165.5
 Hint: Add all that comes before you send the sum up. Then pass the total down the same tree.
 """),
     WrongLines(3.2, "tree_allreduce", "the total is not passed on", 1.3, {

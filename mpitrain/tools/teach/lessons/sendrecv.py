@@ -16,8 +16,11 @@ CALLS = (*MESSAGES_ONLY, "isend", "irecv", "wait", "test")
 
 
 def gradients(size: int, length: int = 264) -> list[list[np.ndarray]]:
-    """Return each rank's array. 264 numbers cannot be cut into equal chunks on 5, 7 and 16 ranks."""
-    return [[own] for own in np.random.default_rng(size).integers(1, 100, (size, length)).astype(float)]
+    """Return each rank's array. 264 numbers cannot be cut into equal chunks on 5, 7 and 16 ranks.
+
+    They are no whole numbers, so a buffer of integers spoils the sum.
+    """
+    return [[own] for own in np.random.default_rng(size).integers(1, 100, (size, length)) + 0.5]
 
 
 def sums(given: Any) -> list[np.ndarray]:
