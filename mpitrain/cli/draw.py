@@ -164,8 +164,10 @@ def check_files(
     """Raise `UsageError` if the picture or the page cannot be written, or would replace one of the `inputs`."""
     check_outputs({"--html": html, "--output": output}, inputs)
     if output is not None:
-        if html is not None or collective in NO_COLLECTIVES:
-            raise UsageError(f"draw --output: expected no --html, and a collective: not {', '.join(NO_COLLECTIVES)}")
+        if html is not None:
+            raise UsageError("draw --output: expected no --html: draw the picture and the page in two commands")
+        if collective in NO_COLLECTIVES:
+            raise UsageError(f"draw --output: expected a collective, not {collective}")
         check_picture(output, "--output")
 
 

@@ -15,6 +15,7 @@ from cyclopts import Parameter
 from mpitrain.base.files import write_asked
 from mpitrain.base.files.output_checks import check_outputs
 from mpitrain.base.messages.escaping import one_line
+from mpitrain.cli.arguments import Sizes, check_picture, sizes_of
 from mpitrain.errors import UsageError
 from mpitrain.tools.teach.assignment import Assignment
 from mpitrain.tools.teach.grading import Graded, as_csv, grade_folder
@@ -25,7 +26,7 @@ from mpitrain.tools.teach.pipeline_picture import Pipeline
 
 RANKS = "1,3,8"
 
-SIZES = "1K,4K,16K,64K,256K,1M,4M,16M,64M"
+SIZES = ("1K", "4K", "16K", "64K", "256K", "1M", "4M", "16M", "64M")
 
 
 def teach(
@@ -37,7 +38,7 @@ def teach(
     csv: Annotated[Path | None, Parameter(negative="")] = None,
     tests: str | None = None,
     ranks: Annotated[str | None, Parameter(name=["-n", "--ranks"], alias="-np")] = None,
-    nbytes: str = SIZES,
+    nbytes: Sizes = SIZES,
     plot: Annotated[Path | None, Parameter(negative="")] = None,
 ) -> int:
     """Learn how collectives and distributed training work, in twelve lessons: mpitrain teach start 3
@@ -63,7 +64,8 @@ def teach(
         grade, gradescope: mark by your own pytest file, and not by a lesson. Add the files that it needs, except
         conftest.py: test_heat.py,rod.npy. A test gives 1 point, or those of @pytest.mark.points(3).
     ranks
-        With --tests: the numbers of virtual ranks (default: 1,3,8). time: the number of real ranks (default: 4).
+        With --tests: the numbers of virtual ranks for tests with the mark mpi (default: 1,3,8).
+        time: the number of real ranks (default: 4).
     nbytes
         time: the sizes of the array.
     plot
@@ -117,9 +119,8 @@ def start(number: float) -> int:
     return 0
 
 
-def time(path: Path, ranks: str, nbytes: str, plot: Path | None) -> int:
+def time(path: Path, ranks: str, nbytes: Sizes, plot: Path | None) -> int:
     """Time on real ranks those functions of lesson 3.2 that are right on as many virtual ones: others might hang."""
-    from mpitrain.cli.arguments import check_picture, sizes_of
     from mpitrain.launch.job import AskedJob
     from mpitrain.launch.launcher import survey
     from mpitrain.launch.supervisor import say
@@ -128,9 +129,9 @@ def time(path: Path, ranks: str, nbytes: str, plot: Path | None) -> int:
         raise UsageError(f"teach time {path}: expected my_sendrecv.py, which `mpitrain teach start 3` writes")
     if not ranks.isdecimal() or int(ranks) < 2:
         raise UsageError(f"--ranks {ranks}: expected one number, 2 or more")
-    sizes = sizes_of([nbytes])
+    sizes = sizes_of(nbytes)
     if sizes[0] < 8:
-        raise UsageError(f"--nbytes {nbytes}: expected sizes from 8 on, which is one float64")
+        raise UsageError(f"--nbytes {' '.join(nbytes)}: expected sizes from 8 on, which is one float64")
     plot = plot or Path(f"{path.stem}.png")
     check_picture(plot)
     check_outputs({"--plot": plot}, [path])

@@ -107,7 +107,8 @@ def draw_slide(path: Path, log: MessageLog) -> None:
         arrows.append(arrow._replace(later=(one.arrives or one.round) - one.round))
     with slide(path, 12, 7) as figure:
         axes = figure.add_subplot(ylabel="round")
-        draw_messages(axes, log.command[0], arrows, log.size, _last_round(shown, crosses), COLOURS[0])
+        title = os.path.basename(log.command[0])
+        draw_messages(axes, title, arrows, log.size, _last_round(shown, crosses), COLOURS[0])
         if log.error is not None:
             draw_fault(axes, _reason(log.error), crosses, 80)
         for call, colour in [*colours.items()][:MOST_CALLS]:

@@ -119,6 +119,7 @@ def test_an_exception_is_marked_at_its_rank(draw):
         ("-n 65", "--ranks 65: expected 1 to 64"),
         ("-o p.jpg", "--output p.jpg: expected a name that ends in"),
         ("--html p.py", "--html p.py"),
+        ("-o p.png --html p.html", "expected no --html: draw the picture and the page in two commands"),
     ],
 )
 def test_wrong_words_are_refused_before_the_program_runs(draw, words, told):
@@ -140,6 +141,13 @@ def test_wrong_words_are_refused_before_the_program_runs(draw, words, told):
 def test_a_file_of_algorithms_is_no_program(tmp_path, text, expected):
     (tmp_path / "p.py").write_text(text)
     assert is_program(str(tmp_path / "p.py")) == expected
+
+
+@pytest.mark.thorough
+def test_a_slide_has_the_name_of_the_file_without_its_folder(draw, here):
+    draw(RING)
+    assert here("draw", Path("p.py").absolute(), "-o", "p.svg")[0] == 0
+    assert "<!-- p.py -->" in Path("p.svg").read_text("utf-8")
 
 
 @pytest.mark.thorough

@@ -142,7 +142,7 @@ def test_the_word_gossip_means_the_graph_of_the_strategy():
     ("line", "told"),
     [
         ("ring -o a.jpg", "--output a.jpg: expected a name that ends in .svg, .png or .pdf"),
-        ("pipeline -o a.svg", "draw --output: expected no --html, and a collective"),
+        ("pipeline -o a.svg", "draw --output: expected a collective, not pipeline"),
         ("ring --topology ring", "--topology ring: only a gossip has one"),
         ("ring bcast", "no algorithm 'ring' for bcast"),
         ("rign tree", "no algorithm 'rign' for allreduce: expected "),

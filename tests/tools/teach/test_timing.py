@@ -12,7 +12,7 @@ LESSON = Path(__file__).parents[3] / "docs/course/3_ring"
 
 
 @pytest.fixture(autouse=True)
-def here(tmp_path, monkeypatch):
+def in_an_empty_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
@@ -21,7 +21,7 @@ def test_a_right_function_is_timed_beside_the_library_and_its_textbook_cost(capf
     pytest.importorskip("matplotlib")
     text = (LESSON / "solution_sendrecv.py").read_text()
     Path("my_sendrecv.py").write_text(text.replace("if rank + distance < size", "if True"))
-    assert teach("time", "my_sendrecv.py", ranks="3", nbytes="3K,48K", plot=Path("times.svg")) == 0
+    assert teach("time", "my_sendrecv.py", ranks="3", nbytes=("3K", "48K"), plot=Path("times.svg")) == 0
     out = capfd.readouterr().out
     assert "tree_allreduce is not timed: my_sendrecv.py:" in out
     assert re.search(r"microseconds +Allreduce +ring_allreduce +predicted\n", out)
@@ -29,6 +29,12 @@ def test_a_right_function_is_timed_beside_the_library_and_its_textbook_cost(capf
     predicted = float(re.search(r"48 KiB .* (\S+)\n", out)[1].replace(",", ""))
     assert predicted == pytest.approx(1e6 * 2 * (2 * alpha + (2 * beta + gamma) * 16384), rel=0.06)
     assert "predicted ring_allreduce" in Path("times.svg").read_text()
+
+
+def test_sizes_may_be_several_words(here):
+    here("teach", "start", "3")
+    code, _, told = here("teach", "time", "my_sendrecv.py", "--nbytes", "1K", "4")
+    assert code == 2 and "--nbytes 1K 4: expected sizes from 8 on" in told
 
 
 @pytest.mark.thorough
