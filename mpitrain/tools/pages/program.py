@@ -112,7 +112,8 @@ def draw_slide(path: Path, log: MessageLog) -> None:
         if log.error is not None:
             draw_fault(axes, _reason(log.error), crosses, 80)
         for call, colour in [*colours.items()][:MOST_CALLS]:
-            axes.plot([], [], color=colour, linewidth=4, label=call)
+            name, comma, place = call.partition(", ")
+            axes.plot([], [], color=colour, linewidth=4, label=name + comma + os.path.basename(place))
         if shown:
             axes.legend(loc="upper left", bbox_to_anchor=(1, 1), frameon=False, fontsize=12)
         key = f"\nA message is as thick as its bytes, up to {format_size(largest)}. The right edge joins the left one."

@@ -146,8 +146,10 @@ def test_a_file_of_algorithms_is_no_program(tmp_path, text, expected):
 @pytest.mark.thorough
 def test_a_slide_has_the_name_of_the_file_without_its_folder(draw, here):
     draw(RING)
-    assert here("draw", Path("p.py").absolute(), "-o", "p.svg")[0] == 0
-    assert "<!-- p.py -->" in Path("p.svg").read_text("utf-8")
+    Path("week3").mkdir()
+    assert here("draw", Path("p.py").rename("week3/p.py"), "-o", "p.svg")[0] == 0
+    picture = Path("p.svg").read_text("utf-8")
+    assert "<!-- p.py -->" in picture and "week3" not in picture
 
 
 @pytest.mark.thorough
