@@ -183,7 +183,7 @@ class ScheduledWorld(World):
             raise
 
     def _packing(self, collective: str, container: Any) -> "Packing":
-        """In checked mode, also compare the containers: packed, other keys or sizes could make the same calls."""
+        """Compare the ranks' containers in checked mode: once packed, other keys or sizes can make the same calls."""
         if self.check is None or not self.check.every:
             return super()._packing(collective, container)
         with self._telling(collective):

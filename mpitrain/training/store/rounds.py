@@ -262,8 +262,9 @@ class Rounds:
                 _write_result(draft, result, velocity, frozen)
                 self.share(*draft.iterdir())
                 if _rename_unless_there(draft, self._of(result.number)):
-                    for path in (self.run.summary, self.run.weights) if base.ledger["has_ended"] else ():
-                        path.unlink(missing_ok=True)  # the run has been lengthened
+                    if base.ledger["has_ended"]:  # the run has been lengthened
+                        self.run.summary.unlink(missing_ok=True)
+                        self.run.weights.unlink(missing_ok=True)
                     self.announce(result)
         finally:
             shutil.rmtree(draft, ignore_errors=True)

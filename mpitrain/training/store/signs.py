@@ -20,7 +20,8 @@ SIGN = re.compile(rf"({NAME})\.alive")
 BEAT = 0.2
 """The least seconds between two signs."""
 
-SILENCE, MOST_SILENCE = 1.0, 60.0
+SILENCE = 1.0
+MOST_SILENCE = 60.0
 """A member asks for a patience of three times the longest pause between its signs so far, within these seconds."""
 
 

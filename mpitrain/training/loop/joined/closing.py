@@ -30,8 +30,14 @@ VELOCITY = "velocity/"
 
 TOO_LARGE = "it is far larger than those accepted so far"
 
-FAR, FAR_FROM_WEIGHTS, FAR_STATISTICS = 20, 10, 1e6
-"""How many times larger a change may be than usual, and than the weights; and running statistics than they were."""
+FAR = 20
+"""How many times larger than usual a change may be."""
+
+FAR_FROM_WEIGHTS = 10
+"""How many times larger than the weights a change may be, if its member's loss has fallen."""
+
+FAR_STATISTICS = 1e6
+"""How many times larger the running statistics may become in a round."""
 
 
 class Given(NamedTuple):
@@ -123,7 +129,9 @@ def _checked(change: Arrays, base: Arrays) -> Given:
         raise ValueError("its counts are wrong")
     if not all(map(math.isfinite, (*report.rates, *report.means.values(), *report.scores.values()))):
         raise ValueError("its results are not finite")
-    for key in _averaged(base) if report.samples else ():
+    if not report.samples:
+        return Given(report, 0.0, 0.0)
+    for key in _averaged(base):
         if change[key].shape != base[key].shape:
             raise ValueError(f"{key} has another shape")
         if (np.isfinite(base[key]) & ~np.isfinite(change[key])).any():

@@ -21,16 +21,21 @@ from mpitrain.training.description.options import Options
 ANY_UNITS = "MPITRAIN_ANY_UNITS"
 """The environment variable by which a user says that a site's ranges are right."""
 
-MOST_SAMPLES, LEAST_SAMPLES, MOST_NUMBERS = 512, 4, 1 << 22
+MOST_SAMPLES = 512
+LEAST_SAMPLES = 4
+MOST_NUMBERS = 1 << 22
 """How much of a site is read."""
 
 LEAST_VALUES = 8
 """The fewest values above its lowest one by which a column is compared."""
 
-SIZE, SPREAD, SHIFT = 20, 10, 10
+SIZE = 20
+SPREAD = 10
+SHIFT = 10
 """The factors on a column's size and on its spread, and the spreads of distance, that mean another unit."""
 
-FEW_CHANNELS, MOST_CHANNELS = 64, 4096
+FEW_CHANNELS = 64
+MOST_CHANNELS = 4096
 """Among more than a few channels, such as pixels, the sparse ones are not compared. More than the most count as one."""
 
 Ranges = Mapping[str, Sequence[float]]
