@@ -24,9 +24,9 @@ simulated, with one rank each. The sizes are those of the model.
 A step of gossip over one of `ring` on those 2 ranks, in one job each, by --hidden and --batch:
 
     --optimiser    128; 32    600 300; 128    1024 1024; 64
-    sgd               1.36            1.27             1.23
-    adamw             2.11            1.62             1.93
-    lion              1.65            1.58             1.76
+    sgd               1.28            1.29             1.24
+    adamw             1.95            1.71             1.80
+    lion              1.70            1.55             1.91
 
 If one of two hosts is 50 ms late in each step, adpsgd and server let the other take 7 to 35 times as many steps with
 the small model, and 3 to 9 times with the large one.
