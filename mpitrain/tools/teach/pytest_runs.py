@@ -17,7 +17,6 @@ from unittest.mock import MagicMock, patch
 import pytest
 
 from mpitrain.programs import pytest_plugin
-from mpitrain.tools.teach.marking import counted
 
 LONGEST_LINE = 200
 """Letters of a failure that the table of marks shows."""
@@ -89,7 +88,7 @@ class Listener:
         """Keep the ranks, the place and the error of a failure, but not the source of the tests: it may be secret."""
         text = str(failure[2] if isinstance(failure, tuple) else failure).replace(f"{Path.cwd()}{os.sep}", "")
         error = "\n".join(re.findall(r"^E {1,3}(.*)", text, re.MULTILINE)) or text
-        ranks = [counted(size, "rank")] if (size := self._question["size"]) else []
+        ranks = [f"{size} rank{'' if size == 1 else 's'}"] if (size := self._question["size"]) else []
         places = re.findall(r"^\w[^:\n]*\.py:\d+(?=: in )", text, re.MULTILINE)
         whole = ": ".join(filter(None, [", ".join(places[-1:] + ranks), error]))[:LONGEST_TEXT]
         line = textwrap.shorten(whole.replace("\n", " "), LONGEST_LINE, placeholder=" ...")
