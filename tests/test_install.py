@@ -74,7 +74,9 @@ def test_plain_install_has_every_file(installed):
     kernels = {Path("kernels") / path for path in files(ROOT / "kernels") if path.parts[0] != "native"}
     course = {path.relative_to(ROOT / "docs") for path in (ROOT / "docs/course").glob("[1-9]*/my_*.py")}
     assert files(installed / "mpitrain") == files(ROOT / "mpitrain") | kernels | course | {Path("course/__init__.py")}
-    assert len(list((installed / "mpitrain/course").glob("*/lesson.ipynb"))) == len(course) == 12
+    assert (
+        len(list((installed / "mpitrain/course").glob("*/lesson.ipynb"))) == len({one.parent for one in course}) == 12
+    )
     assert [path for path in kernels if path.suffix == ".cu"]
     assert [path for path in files(installed / "mpitrain") if path.suffix == ".gz"]
 
