@@ -197,7 +197,7 @@ lint: $(VENV)/installed-lint  ## ruff, clang-format, the layers of imports, type
 	$(BIN)/mypy
 
 # The extra `lint` includes `docs`.
-docs: $(VENV)/installed-lint  ## the manual as a site with search and reference: build/site/index.html; broken links fail it
+docs: $(VENV)/installed-lint  ## the manual as HTML, with search and reference: build/site/index.html; broken links fail it
 	rm -rf build/site
 	$(BIN)/python docs/site/build.py
 
@@ -250,15 +250,19 @@ PACKAGE := setup.cfg setup.py pyproject.toml $(C_SOURCES)
 # All environments share the extension in kernels/. An install compiles it only if it is missing or out of date.
 OUTDATED    = $(shell find setup.py $(C_SOURCES) -newer kernels/_native.abi3.so 2>&1)
 PIP_INSTALL = $(if $(OUTDATED),,MPITRAIN_KERNELS_ARE_BUILT=1 )$(BIN)/python -m pip install --quiet
+ANNOUNCE = @echo 'Installing mpitrain and its dependencies into $(VENV)$(if $(OUTDATED),$(COMPILING)) ...'
+COMPILING := , and compiling its C kernels. This happens once, and takes 1 to 4 minutes
 $(BIN)/python:
 	$(PYTHON) -m venv $(VENV)
 
 $(VENV)/installed: $(PACKAGE) | $(BIN)/python
+	$(ANNOUNCE)
 	$(PIP_INSTALL) --editable '.[$(WHEEL)plot,tables,images,arrays,hub]'
 	$(SETTINGS_OF_$(MPI))
 	@touch $@
 
 $(VENV)/installed-gpu: $(PACKAGE) | $(BIN)/python
+	$(ANNOUNCE)
 	$(PIP_INSTALL) $(WHEELS:%=--no-index --find-links %) --editable '.[$(WHEEL)$(CUDA),test-gpu]' $(TORCH_OF_$(CUDA))
 	$(SETTINGS_OF_$(MPI))
 	@touch $@
@@ -266,6 +270,7 @@ $(VENV)/installed-gpu: $(PACKAGE) | $(BIN)/python
 # The tools of the tests, and one extra. Few of their modules are used: Python compiles those itself.
 READERS = $(if $(filter test-frameworks test-published test-torch test-trainers,$*),,data$(COMMA)onnx$(COMMA))
 $(VENV)/installed-%: $(PACKAGE) $(CONSTRAINTS) | $(BIN)/python
+	$(ANNOUNCE)
 	$(PIP_INSTALL) --no-compile $(CONSTRAINTS:%=--constraint %) --editable '.[$(WHEEL)plot,$(READERS)test,$*]'
 	$(SETTINGS_OF_$(MPI))
 	@touch $@ $(VENV)/installed-test $(VENV)/installed

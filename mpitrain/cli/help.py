@@ -28,7 +28,7 @@ USUAL = {
         "Default: auto.",
         "--strategy NAME": "How ranks learn from each other. sync (default): an allreduce in every step. gossip: each "
         "rank averages with a neighbour. local: an allreduce every 8 steps. And more.",
-        "--topology NAME": "The graph of a gossip: ring, torus, star, or a file.",
+        "--topology NAME": "Who gossips with whom: ring, torus, star, or a file.",
         "--compress NAME": "Send less: bf16, fp16, topk, qsgd, sign or powersgd.",
         "--non-iid HOW": 'Give the ranks unequal data, such as "dirichlet(0.1)".',
         "--virtual N": "Simulate N ranks in one process, without MPI.",
@@ -44,11 +44,16 @@ USUAL = {
         "--epochs N": "Passes over the training data.",
         "--steps N": "Stop after N steps; --resume continues from there.",
         "--batch N": "Samples for each rank in each step.",
-        "--lr RATE": "Learning rate, for the batch size of the model's recipe. It is scaled to your batch size.",
+        "--lr RATE": "Learning rate. Default: one that suits model and batch.",
         "--optimiser NAME": "sgd, adam, adamw, and more.",
         "--seed N": "Seed of the weights and the sample order. Default: 0.",
         "--device NAME": "cpu (default), or cuda: GPUs, which ranks may share.",
         "--precision NAME": "fp32 (default), bf16, fp16, and more.",
+    },
+    "Pretraining, with --model gpt": {
+        "--layers N": "Transformer blocks. Also --width and --heads, or --size.",
+        "--sequence N": "Bytes or tokens in one sample: the context length.",
+        "--schedule-steps N": "Length of the training in steps, instead of --epochs.",
     },
     "Files": {
         "--folder PATH": "Where this run is saved. Default: a new folder in runs/.",
@@ -59,12 +64,12 @@ USUAL = {
 """The options that most people need, in few words."""
 
 GROUPS = {
-    "model": ("Model and data", "Architecture", "LoRA, layer sizes, initial weights"),
-    "strategy": ("Strategy", "all strategies and graphs, slow ranks"),
+    "model": ("Model and data", "Architecture", "sizes of the GPT and other models, LoRA, initial weights"),
+    "strategy": ("Strategy", "all strategies and topologies, slow ranks"),
     "communication": ("Communication", "engines, buckets, reports of stalls"),
     "virtual": ("Virtual ranks", "the simulated interconnect: latency, bandwidth"),
     "batches": ("Batches", "global batch, gradient accumulation, augmentation"),
-    "optimisation": ("Optimisation", "schedule, weight decay, clipping, early stopping"),
+    "optimisation": ("Optimisation", "learning rate schedule, decay, clipping, early stopping"),
     "computation": ("Computation", "devices, precisions, CUDA graphs"),
     "parallelism": ("Parallelism", "pipeline and tensor parallelism, ZeRO and FSDP"),
     "output": ("Resuming, and options from files", "Output", "checkpoints, resuming, TensorBoard, profiles"),
@@ -72,7 +77,7 @@ GROUPS = {
         "Model and data",
         "What to read from the data",
         "How a file is written",
-        "columns, forecasts, CSV formats",
+        "columns, tokenizers, forecasts, CSV formats",
     ),
 }
 """By the word that asks for them: the headings of some options of a training, and what is found there."""

@@ -17,12 +17,13 @@ def options_in(page):
     return re.findall(r"^│ (?:\*  |   )?(--[\w-]+) ", page, re.MULTILINE)
 
 
-def test_a_training_shows_twenty_options_on_one_page(here, monkeypatch):
+def test_a_training_shows_its_usual_options_on_one_page(here, monkeypatch):
     monkeypatch.setenv("COLUMNS", "80")
     code, page, _ = here("train", "--help")
     shown = options_in(page)
     assert code == 0 and len(page.splitlines()) <= 70 and max(map(len, page.splitlines())) <= 80
-    assert len(shown) == 20 and set(shown) <= PUBLIC and shown[:3] == ["--algorithm", "--strategy", "--topology"]
+    assert len(shown) == 23 and set(shown) <= PUBLIC and shown[:3] == ["--algorithm", "--strategy", "--topology"]
+    assert {"--layers", "--sequence", "--schedule-steps"} <= set(shown)
     assert here("help", "train") == here("--model", "cnn", "-h") == (0, page, "")
     assert all(f"│ {group} " in page for group in GROUPS)
 
