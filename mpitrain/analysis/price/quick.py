@@ -23,9 +23,10 @@ from typing import NamedTuple
 
 from mpitrain.analysis import card
 from mpitrain.analysis.price.routed import Routes
+from mpitrain.analysis.price.walk import combined_chunks
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import CATALOGUE, find, trusted
-from mpitrain.collectives.steps import Combine, Program, Reduce, Step, chunk_count
+from mpitrain.collectives.steps import Program, Reduce, Step, chunk_count
 from mpitrain.errors import ScheduleError
 from mpitrain.interconnect.topology import Wire
 
@@ -241,8 +242,7 @@ def habits(
     schedule = _fitted(collective, name, node_sizes, segments, routes).schedule(ranks)
     summed, hops = 0, defaultdict[tuple[int, bool], list[int]](list)
     for step in schedule.program(0):
-        summed += chunk_count(receive for receive in step.recv if isinstance(receive, Reduce))
-        summed += sum(one.target.stop - one.target.start for one in step.local if isinstance(one, Combine))
+        summed += combined_chunks(step)
         answering = {receive.peer for receive in step.recv}
         for message in step.outgoing:
             peer = message[0].peer

@@ -8,16 +8,16 @@ The work is limited by counting, never by a clock, so the result is the same on 
 """
 
 from collections import Counter
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from itertools import groupby
 from math import ceil, inf
 from typing import NamedTuple
 
 from mpitrain.analysis.price import bound, estimate
 from mpitrain.analysis.price.curve import schedule_for
 from mpitrain.collectives.catalogue import CATALOGUE
+from mpitrain.collectives.dimensions import as_ranges
 from mpitrain.collectives.schedule import Schedule
 from mpitrain.collectives.step_table import StepTable
 from mpitrain.collectives.steps import Copy, Reduce, Send, Step, backwards
@@ -171,17 +171,10 @@ def _steps(ranks: int, rounds: Sequence[Round]) -> list[list[Step]]:
         sends: list[list[Send]] = [[] for _ in range(ranks)]
         copies: list[list[Copy]] = [[] for _ in range(ranks)]
         for (source, target), chunks in messages.items():
-            ranges = list(_ranges(chunks))
+            ranges = as_ranges(chunks)
             sends[source].append(Send(target, ranges))
             copies[target].append(Copy(source, ranges))
         for program, send, recv in zip(programs, sends, copies, strict=True):
             if send or recv:
                 program.append(Step(send, recv))
     return programs
-
-
-def _ranges(chunks: Sequence[int]) -> Iterator[range]:
-    """Yield ascending numbers as the fewest ranges."""
-    for _, run in groupby(enumerate(chunks), lambda pair: pair[1] - pair[0]):
-        numbers = [chunk for _, chunk in run]
-        yield range(numbers[0], numbers[-1] + 1)
