@@ -9,9 +9,10 @@ A file of MSCCL is read into one, a synthesiser makes one, and every schedule ca
     prove(table.schedule)
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
+from itertools import chain, repeat
 
 from mpitrain.collectives.algorithm import KINDS, Algorithm
 from mpitrain.collectives.schedule import Schedule
@@ -68,7 +69,8 @@ class StepTable:
         self._chunks_for(size)
         if root != self.root:
             raise ScheduleError(f"{self._source} is for root {self.root} only: found root {root}")
-        return _Steps(self.programs[rank], self.lines[rank] if self.lines else ())
+        lines = self.lines[rank] if self.lines else ()
+        return StepsWithLines(zip(self.programs[rank], chain(lines, repeat(None)), strict=False))
 
     def _chunks_for(self, size: int) -> int:
         if size != self.size:
@@ -80,16 +82,16 @@ class StepTable:
         return seen(self.file) if self.file else self.name
 
 
-class _Steps(Iterator[Step]):
-    """One rank's steps. `line` is that of the last one taken, for errors."""
+class StepsWithLines(Iterator[Step]):
+    """Yields one rank's steps, given each with its line. `line` is that of the last one taken, for errors."""
 
-    def __init__(self, steps: Program, lines: Sequence[int]):
-        self._steps, self._lines = iter(steps), iter(lines)
+    def __init__(self, steps: Iterable[tuple[Step, int | None]]):
+        self._steps = iter(steps)
         self.line: int | None = None
 
     def __next__(self) -> Step:
-        self.line = next(self._lines, None)
-        return next(self._steps)
+        step, self.line = next(self._steps)
+        return step
 
 
 def table_of(algorithm: object) -> StepTable | None:

@@ -11,6 +11,7 @@ from mpitrain.analysis.prove import prove
 from mpitrain.analysis.replay import rounds
 from mpitrain.collectives.algorithm import KINDS, Algorithm
 from mpitrain.collectives.schedule import Schedule
+from mpitrain.collectives.step_table import StepsWithLines
 from mpitrain.collectives.steps import Step
 from mpitrain.errors import ScheduleError
 from mpitrain.tools.teach.marking import RIGHT, Mark, counted, faulty, hinted, over_cases, with_hint
@@ -135,16 +136,4 @@ class Written:
         self.__name__, self.__doc__, self.made_of = name, None, made_of
 
     def __call__(self, rank: int, size: int, root: int = 0, **parameters: object) -> Iterator[Step]:
-        return _Read(self.made_of[rank])
-
-
-class _Read(Iterator[Step]):
-    """One rank's steps; `line`: that of the last one."""
-
-    def __init__(self, steps: Sequence[Line]):
-        self._steps = iter(steps)
-        self.line: int | None = None
-
-    def __next__(self) -> Step:
-        step, self.line = next(self._steps)
-        return step
+        return StepsWithLines(self.made_of[rank])
