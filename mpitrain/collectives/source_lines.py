@@ -9,6 +9,7 @@ from inspect import isfunction, isgenerator, isgeneratorfunction, unwrap
 from itertools import islice
 from os.path import dirname, realpath
 from pathlib import Path
+from traceback import walk_tb
 from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Any
 
@@ -123,9 +124,8 @@ def in_words(error: Exception) -> str:
         return "NotImplementedError: it is not written yet"
     meant, trace = "", error.__traceback__
     if isinstance(error, NameError) and trace is not None:
-        while trace.tb_next is not None:
-            trace = trace.tb_next
-        known = (*trace.tb_frame.f_locals, *trace.tb_frame.f_globals)
+        innermost, _ = list(walk_tb(trace))[-1]
+        known = (*innermost.f_locals, *innermost.f_globals)
         meant = "".join(f". Did you mean {name}?" for name in get_close_matches(error.name or "", known, 1))
     meant += next((remedy for words, remedy in REMEDIES.items() if words in str(error)), "")
     return f"{type(error).__name__}: {error}{meant}"
@@ -191,9 +191,5 @@ def _line(steps: object, file: str) -> int | None:
 
 def line_raised(trace: TracebackType | None, file: str) -> str:
     """The innermost line in this file that an exception came through."""
-    line = ""
-    while trace is not None:
-        if trace.tb_frame.f_code.co_filename == file:
-            line = spot(file, trace.tb_lineno)
-        trace = trace.tb_next
-    return line
+    passed = [line for frame, line in walk_tb(trace) if frame.f_code.co_filename == file]
+    return spot(file, passed[-1]) if passed else ""

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
+from traceback import walk_stack
 from types import FrameType, FunctionType, ModuleType, NoneType
 from typing import Any
 
@@ -33,12 +34,7 @@ NOT_SEARCHED = (int, float, str, NoneType, ModuleType, FrameType)
 
 def frames_in(path: str, frame: FrameType | None) -> list[FrameType]:
     """Return the frames of a stack that run the file `path`, the innermost first."""
-    found = []
-    while frame is not None:
-        if frame.f_code.co_filename == path:
-            found.append(frame)
-        frame = frame.f_back
-    return found
+    return [own for own, _ in walk_stack(frame) if own.f_code.co_filename == path] if frame else []
 
 
 class CallWatch:
