@@ -134,16 +134,8 @@ class _Walk:
         self.ends = _Ends() if any(entry.joined for entry in entries) else None
 
     def run(self) -> None:
-        for rank in range(self.size):
-            self._advance(rank)
-        if self.fault is not None:
-            raise self.fault
-        if waiting := self.waiting():
-            raise explained(waiting, self.programs)
-
-    def _advance(self, rank: int) -> None:
-        """Move `rank`, and whoever that sets free, as far as they can go."""
-        ready = [rank]
+        """Move each rank from 0 on, and whoever that sets free, as far as they can go."""
+        ready = list(reversed(range(self.size)))
         while ready:
             rank = ready.pop()
             while self._may_end(rank):
@@ -153,6 +145,10 @@ class _Walk:
                 if self.at[rank] == len(self.programs[rank]):
                     break
                 ready += self._begin(rank)
+        if self.fault is not None:
+            raise self.fault
+        if waiting := self.waiting():
+            raise explained(waiting, self.programs)
 
     def _begin(self, rank: int) -> set[int]:
         number = self.at[rank]

@@ -64,10 +64,9 @@ class _Ranks:
         self.undecided = False
 
     def run(self) -> Envelope:
-        for first in range(self.schedule.size):
-            ready = [first]
-            while ready:
-                self._advance(ready.pop(), ready)
+        ready = list(reversed(range(self.schedule.size)))
+        while ready:
+            self._advance(ready.pop(), ready)
         for source, target in sorted(self.awaited):
             raise ScheduleError(f"{self.schedule}: rank {target} waits for ever for a message from rank {source}")
         return highest(line for clock in set(self.clock) for line in clock)
