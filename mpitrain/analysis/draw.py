@@ -18,7 +18,7 @@ from itertools import groupby
 from mpitrain.analysis.prove import prove
 from mpitrain.analysis.replay import rounds_so_far
 from mpitrain.collectives.catalogue import GraphLike, as_schedule
-from mpitrain.collectives.schedule import Schedule, check_schedule
+from mpitrain.collectives.schedule import Schedule
 from mpitrain.collectives.steps import INPUT, LEFT, SCRATCH, Chunks, Combine, Copy, Move, Reduce, Send, Step
 from mpitrain.errors import ScheduleError
 
@@ -74,7 +74,6 @@ def drawn(schedule: Schedule) -> tuple[str, ScheduleError | None]:
 
 def fault_of(schedule: Schedule) -> ScheduleError | None:
     """Return what the proof finds wrong. A schedule whose steps cannot even be listed raises its error."""
-    check_schedule(schedule)
     _ = schedule.programs
     try:
         prove(schedule)

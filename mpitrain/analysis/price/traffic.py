@@ -294,8 +294,6 @@ class Traffic:
                 for one in (*step.sends, *asking):
                     np.maximum(known[one], now[rank], out=known[one])
 
-        for rank in range(size):
-            begin(rank, 0)
         for rank, number in order:
             step = self.steps[rank][number]
             for one in (*step.receives, *(one for one in step.sends if costs.must_ask(self.messages[one].chunks))):
