@@ -184,12 +184,11 @@ _KNOTS = {"near": list(NEAR), "far": list(FAR)}
 
 
 def _entry(calibration: Calibration) -> dict[str, Any]:
-    flat = calibration.flat
     return calibration.place._asdict() | {
         "barrier_us": _rounded(calibration.barrier * 1e6),
         "machine": dict(calibration.machine),
         "about": dict(calibration.about),
-        "flat": {name: _rounded(getattr(flat, name)) for name in ("alpha", "beta", "gamma")},
+        "flat": _costs(calibration.flat._asdict(), 1),
         "knots": _KNOTS,
         "engines": {engine: _engine(model) for engine, model in calibration.models.items()},
     }

@@ -79,18 +79,13 @@ class CostModel:
 
     def predict(self, schedule: Schedule, nbytes: float) -> float:
         """Return the seconds of a call."""
-        costs = self._costs()
+        counted = [self.counted[term] for term in COUNTED[self.engine]]
+        costs = np.concatenate([counted, *(self.moved[term] for term in MOVING[self.engine])])
         return float(_walk(self.engine, schedule, nbytes, self.eager, self.tile).terms(costs) @ costs)
 
     def per_byte(self, term: str, own: float, everywhere: float) -> float:
         """Return the seconds a byte of a term, if a rank touches `own` bytes and all ranks touch `everywhere`."""
         return float(shares(own, everywhere) @ self.moved[term])
-
-    def _costs(self) -> np.ndarray:
-        return np.concatenate([
-            [self.counted[term] for term in COUNTED[self.engine]],
-            *(self.moved[term] for term in MOVING[self.engine]),
-        ])  # fmt: skip
 
 
 def fit(engine: str, samples: Sequence[Sample], tile: int) -> CostModel:

@@ -153,14 +153,17 @@ def message_parts(schedule: Schedule, nbytes: float, eager: int) -> list[list[Pa
     ]
 
 
+@dataclass
 class _Stage:
     """One step of one rank."""
 
-    def __init__(
-        self, schedule: Schedule, matching: Matching, rank: int, number: int, step: Step, chunk: float, eager: int
-    ):
-        self.schedule, self.matching, self.rank, self.number, self.step = schedule, matching, rank, number, step
-        self.chunk, self.eager = chunk, eager
+    schedule: Schedule
+    matching: Matching
+    rank: int
+    number: int
+    step: Step
+    chunk: float
+    eager: int
 
     def parts(self) -> tuple[Part, Part, Part]:
         return self._post(), self._receive(), self._finish()
@@ -242,8 +245,8 @@ class _Stage:
         return found
 
     def _cells(self, rank: int, chunks: Chunks) -> tuple[Cell, ...]:
-        space = OUTPUT if chunks.space is INPUT and self.schedule.algorithm.kind.in_place else chunks.space
-        return tuple((rank, str(space), number) for number in range(chunks.start, chunks.stop))
+        space = _space(chunks.space, self.schedule.algorithm.kind.in_place)
+        return tuple((rank, space, number) for number in range(chunks.start, chunks.stop))
 
     def _kept(self, rank: int) -> bool:
         """Whether the rank's program works on a copy, since MPI leaves its caller's memory as it is."""

@@ -6,6 +6,7 @@ add what it costs more for all the memory that ranks of a node touch (the cache 
 """
 
 from bisect import bisect_right
+from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from math import log
 
@@ -42,25 +43,21 @@ class Caches:
 
     def bytes_of(self, rank: int, touches: Iterable[Touch]) -> dict[str, float]:
         """Return the bytes that a part moves, by kind, and update the caches."""
-        moved: dict[str, float] = {}
+        moved = defaultdict[str, float](float)
         touched: set[Cell] = set()
-
-        def add(kind: str, nbytes: float) -> None:
-            moved[kind] = moved.get(kind, 0) + nbytes
-
         for how, source, target, nbytes in touches:
             for cell in (*source, *target) if how == "combine" else source:
                 kind = self._read(rank, cell)
                 if cell not in touched:
-                    add(kind, nbytes)
+                    moved[kind] += nbytes
                     touched.add(cell)
             for cell in target:
                 if self._write(rank, cell):
-                    add("claim", nbytes)
+                    moved["claim"] += nbytes
                 if how == "combine" or cell not in touched:
-                    add("write", nbytes)
+                    moved["write"] += nbytes
                     touched.add(cell)
-                add(how, nbytes)
+                moved[how] += nbytes
         return moved
 
     def _read(self, rank: int, cell: Cell) -> str:
@@ -77,9 +74,9 @@ class Caches:
         return held
 
 
-def moved_bytes(order: Iterable[Placed], calls: int) -> list[list[dict[str, float]]]:
+def moved_bytes(order: Sequence[Placed], calls: int) -> list[list[dict[str, float]]]:
     """Return the bytes that each part moves in each of some calls in a row."""
-    order, caches = list(order), Caches()
+    caches = Caches()
     return [[caches.bytes_of(part.rank, part.touches) for part, _ in order] for _ in range(calls)]
 
 
