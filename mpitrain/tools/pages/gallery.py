@@ -7,7 +7,6 @@ from html import escape
 from itertools import pairwise
 from math import log2
 from multiprocessing import get_context
-from typing import NamedTuple
 
 from mpitrain.analysis.card import NAMES, claims
 from mpitrain.analysis.price import Curve, Reign, curves
@@ -90,13 +89,6 @@ def _prices(collective: str, ranks: int, prices: Sequence[Curve], name: str = ""
 # The overview.
 
 
-class Bar(NamedTuple):
-    """A part of a row: how wide, and which algorithm is the best there."""
-
-    width: float
-    name: str
-
-
 def _index(network: Network, code: bool, best: Mapping[str, Mapping[int, list[Reign]]]) -> str:
     parts = [
         "<h1>Collective algorithms</h1>",
@@ -151,9 +143,9 @@ def _map(collective: str, best: Mapping[int, list[Reign]]) -> Iterable[str]:
     yield f'<div class="row marks"><span></span><div>{marks}</div></div></div>'
 
 
-def _bars(found: list[Reign]) -> Iterator[Bar]:
-    """On a logarithmic scale."""
+def _bars(found: list[Reign]) -> Iterator[tuple[float, str]]:
+    """Yield the width of each part of a row, on a logarithmic scale, and the algorithm that is the best there."""
     firsts = [max(SIZES[0], reign.first) for reign in found] + [SIZES[-1]]
     for reign, (first, stop) in zip(found, pairwise(firsts), strict=True):
         if stop > first:
-            yield Bar(log2(stop / first), reign.name)
+            yield log2(stop / first), reign.name

@@ -24,16 +24,15 @@ def sweep_page(
     keys = dict.fromkeys(key for run in best for line in run.reports for key in line if key.startswith("test_"))
     if keys:
         sheet.text("h2", "Curves of the best trials")
-    sheet.body.append('<div class="pairs">')
-    for key in keys:
-        series = [
-            {"name": f"#{place}", "points": [[line["step"], line[key]] for line in run.reports if key in line]}
-            for place, run in enumerate(best, 1)
-        ]
-        log = key == "test_loss" and all(value > 0 for line in series for _, value in line["points"])
-        name = f"held-out {key.removeprefix('test_').replace('_', ' ')}{' (logarithmic)' if log else ''}"
-        sheet.figure("chart", title=name, x={"title": "step"}, y={"title": "", "log": log}, series=series)
-    sheet.body.append("</div>")
+    with sheet.box("pairs"):
+        for key in keys:
+            series = [
+                {"name": f"#{place}", "points": [[line["step"], line[key]] for line in run.reports if key in line]}
+                for place, run in enumerate(best, 1)
+            ]
+            log = key == "test_loss" and all(value > 0 for line in series for _, value in line["points"])
+            name = f"held-out {key.removeprefix('test_').replace('_', ' ')}{' (logarithmic)' if log else ''}"
+            sheet.figure("chart", title=name, x={"title": "step"}, y={"title": "", "log": log}, series=series)
     sheet.text("h2", "All trials, the best first")
     sheet.table(["#", *head], [[str(place), *row] for place, row in enumerate(rows, 1)])
     return page(title, "\n".join(["<main>", *sheet.body, "</main>"]), sheet.figures)
