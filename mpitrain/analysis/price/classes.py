@@ -9,7 +9,7 @@ Who is in a class, and whom its steps meet, is seen on a sample: some ranks' pro
 
 from collections import defaultdict
 from collections.abc import Iterator
-from functools import lru_cache
+from functools import lru_cache, reduce
 from typing import NamedTuple
 
 from mpitrain.analysis.price.message_times import ZERO, Costs, Envelope, Line, highest, later, plus
@@ -160,9 +160,7 @@ def _end(work: Work, start: Envelope, clash: Line, met: list[tuple[Envelope, Wor
     """A step's end. What comes one after the other has come when all is sent and the port has taken it; where messages
     may come at once, the port may begin with all but one of them (`clash`) when the last is sent."""
     end = plus(start, work.sending)
-    begun = start
-    for other, _ in met:
-        begun = later(begun, other)
+    begun = reduce(later, [other for other, _ in met], start)
     end = later(end, plus(begun, work.receiving))
     for _, sender in met:
         end = later(end, plus(plus(begun, sender.sending), clash))

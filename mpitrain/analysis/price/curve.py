@@ -69,8 +69,7 @@ def _pieces(starts: Sequence[int], pieces: Sequence[Lines]) -> Iterator[tuple[in
 
 
 def _lines(lines: Lines) -> Iterator[tuple[int, Straight]]:
-    first = 0
-    yield first, lines.lines[0]
+    yield 0, lines.lines[0]
     for before, after in pairwise(lines.lines):
         crossing = (before.seconds - after.seconds) / (after.per_byte - before.per_byte)
         yield -(-crossing.numerator // crossing.denominator), after

@@ -142,10 +142,6 @@ E: Sequence[Branch] = (
 )  # fmt: skip
 
 
-def _pooled(width: int) -> Branch:
-    return "branch_pool", "", width, 1
-
-
 def _c(width: int) -> Sequence[Branch]:
     return (
         ("branch1x1", "", 192, 1),
@@ -168,7 +164,7 @@ def inception3() -> Sequence[Layer]:
     _basic(network, "Conv2d_4a_3x3", 192, 3)
     network.pool(3, 2)
     for name, width in (("Mixed_5b", 32), ("Mixed_5c", 64), ("Mixed_5d", 64)):
-        _mixed(network, name, [*A, _pooled(width)])
+        _mixed(network, name, [*A, ("branch_pool", "", width, 1)])
     _mixed(network, "Mixed_6a", B, halves=("branch3x3", "branch3x3dbl_3"))
     for name, width in (("Mixed_6b", 128), ("Mixed_6c", 160), ("Mixed_6d", 160), ("Mixed_6e", 192)):
         _mixed(network, name, _c(width))

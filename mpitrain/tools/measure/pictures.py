@@ -88,7 +88,8 @@ def curves(records: Sequence[Record]) -> tuple[dict[str, list[tuple[int, float]]
     library: dict[int, float] = {}
     for record in records:
         if record["nbytes"] > 0 and not (record["algorithm"] == "library" and record["ratio"] is not None):
-            ways.setdefault(_name(record), []).append((record["nbytes"], record["median_us"]))
+            name = f"{record['engine']} {record['algorithm']}"
+            ways.setdefault(name, []).append((record["nbytes"], record["median_us"]))
         if record["nbytes"] > 0 and record["library_median_us"] is not None:
             library[record["nbytes"]] = record["library_median_us"]
     return ways, sorted(library.items())
@@ -102,10 +103,6 @@ def contenders(ways: dict[str, list[tuple[int, float]]]) -> set[str]:
             best[nbytes] = min(time, best.get(nbytes, time))
     nearest = {name: min(time / best[nbytes] for nbytes, time in points) for name, points in ways.items()}
     return set(sorted(nearest, key=lambda name: nearest[name])[:LABELLED])
-
-
-def _name(record: Record) -> str:
-    return f"{record['engine']} {record['algorithm']}"
 
 
 def _bounds(axes: Any, factor: str, sizes: Sequence[int], link: Link, least: Bound) -> None:

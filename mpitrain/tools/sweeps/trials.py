@@ -11,7 +11,7 @@ no windows between nodes. A file system that all ranks see is there anyway, for 
 
 import logging
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -248,9 +248,9 @@ class _Warnings(logging.Filter):
 def _take(ticket: Path) -> bool:
     """Return True if nobody has taken this ticket before. To make a folder is atomic, also on NFS."""
     try:
-        with suppress(FileExistsError):
-            ticket.mkdir()
-            return True
+        ticket.mkdir()
+    except FileExistsError:
+        return False
     except OSError as error:
         raise cannot_write(ticket, error) from None
-    return False
+    return True
