@@ -146,22 +146,26 @@ def _parsed(
     return {name: known[name](where + name, value) for name, value in table.items()}
 
 
-def _whole(name: str, value: Any) -> int:
-    if type(value) is not int or abs(value) > MOST:
-        raise UsageError(f"{name} = {value!r}: expected a whole number")
-    return value
+def _checking(expected: str, fits: Callable[[Any], object]) -> Parser:
+    """Return a parser that takes a value as it is if it `fits`, and else says what is `expected`."""
+
+    def parse(name: str, value: Any) -> Any:
+        if not fits(value):
+            raise UsageError(f"{name} = {value!r}: expected {expected}")
+        return value
+
+    return parse
 
 
-def _number(name: str, value: Any) -> float:
-    if isinstance(value, bool) or not isinstance(value, int | float) or not abs(value) < MOST:
-        raise UsageError(f"{name} = {value!r}: expected a number")
-    return value
-
-
-def _text(name: str, value: Any) -> str:
-    if not isinstance(value, str):
-        raise UsageError(f"{name} = {value!r}: expected text")
-    return value
+_whole = _checking("a whole number", lambda value: type(value) is int and abs(value) <= MOST)
+_number = _checking("a number", lambda value: type(value) in (int, float) and abs(value) < MOST)
+_text = _checking("text", lambda value: isinstance(value, str))
+_truth = _checking("true or false", lambda value: isinstance(value, bool))
+_vertex = _checking("a rank, or the name of a switch", lambda value: type(value) in (int, str))
+_switch = _checking(
+    'a name in printable characters, such as "leaf 1"',
+    lambda value: isinstance(value, str) and value.isprintable() and value.strip(),
+)
 
 
 def _several(parser: Parser) -> Parser:
@@ -220,24 +224,6 @@ def _cable(where: str, table: Mapping[str, Any]) -> Cable:
         raise UsageError(f'{where}expected its two ends, as between = [0, "switch"], or one way as from = 0 and to = 1')
     source, target = between or one_way
     return Cable(source, target, one_way=bool(one_way), **found)
-
-
-def _vertex(name: str, value: Any) -> int | str:
-    if type(value) is not int and not isinstance(value, str):
-        raise UsageError(f"{name} = {value!r}: expected a rank, or the name of a switch")
-    return value
-
-
-def _switch(name: str, value: Any) -> str:
-    if not (isinstance(value, str) and value.isprintable() and value.strip()):
-        raise UsageError(f'{name} = {value!r}: expected a name in printable characters, such as "leaf 1"')
-    return value
-
-
-def _truth(name: str, value: Any) -> bool:
-    if not isinstance(value, bool):
-        raise UsageError(f"{name} = {value!r}: expected true or false")
-    return value
 
 
 def _place(name: str, value: Any) -> Any:
