@@ -419,9 +419,7 @@ class FatTree(Topology):
         return self._uplink(int(link[1]))
 
     def _uplink(self, level: int) -> Number:
-        over: Number = 1
-        for factor in self.oversubscription[: level + 1]:
-            over = over * factor
+        over: Number = prod(self.oversubscription[: level + 1])
         return self.wire.beta * over / prod(self.radix[: level + 1])
 
     def _blocks(self, ranks: int) -> list[int]:
