@@ -47,18 +47,17 @@ class Average:
         self.kept *= decay
         take = values.dtype.type(1 - decay)
         if namespace(values) is not np:
-            return flat.launch_or_note(partial(self._launch, take), [1 - decay])
-        if step := flat.compiled_step(self.average, values, 1.0, None, self.average):
+            flat.launch_or_note(partial(self._launch, take), [1 - decay])
+        elif step := flat.compiled_step(self.average, values, 1.0, None, self.average):
             step.run("average", slice(None), (take,))
-            return None
-        scratch = empty((flat.tile_of(len(values)),), values.dtype)
-        for tile in flat.tiles(len(values)):
-            own = self.average[tile]
-            way = np.subtract(values[tile], own, out=scratch[: len(own)])
-            np.multiply(way, take, out=way)
-            np.add(own, way, out=own)
-            flat.drop_tiny(own)
-        return None
+        else:
+            scratch = empty((flat.tile_of(len(values)),), values.dtype)
+            for tile in flat.tiles(len(values)):
+                own = self.average[tile]
+                way = np.subtract(values[tile], own, out=scratch[: len(own)])
+                np.multiply(way, take, out=way)
+                np.add(own, way, out=own)
+                flat.drop_tiny(own)
 
     def _launch(self, take: np.floating, scale: Array = NULL, live: Array = NULL) -> None:
         values = self.values
