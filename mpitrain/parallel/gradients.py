@@ -92,6 +92,3 @@ class UnsummedGradients(GradientAccumulator):
         for slot in self.partition.layout.slots:
             if slot.unit == unit:
                 self._look(unit, self.strategy.gradients[slot.span])
-
-    def end(self) -> None:
-        """Pass nothing on."""

@@ -64,7 +64,7 @@ class ModelPartition:
         self.embeddings = {path for path, layer in leaves(model) if declaration_of(layer).role == "table"}
         self.lockstep: Lockstep | None = None  # for modules; a trainer sets it, which knows the strategy
         self.tied: dict[str, World] = {}  # parameters that other stages have, too
-        entry, parts = named(pipeline if stages.size > 1 else "1f1b"), [model]
+        entry = named(pipeline if stages.size > 1 else "1f1b")
         experts = experts_in(model)
         try:
             if self.ring is not None:  # before it gets a part of the inputs

@@ -123,7 +123,7 @@ LARGE = 1 << 24
 """Bytes; to look for memory that can be given back takes a while, for each virtual rank."""
 
 
-def drawn(layout: Layout, part: Shard, seed: int, own: Array) -> Array:
+def drawn(layout: Layout, part: Shard, seed: int, own: Array) -> None:
     """Fill `own` with the initial values of that part."""
     if layout.padding:
         own[...] = 0
@@ -131,7 +131,6 @@ def drawn(layout: Layout, part: Shard, seed: int, own: Array) -> Array:
         layout.initialise_part(name, piece.array, seed, piece.start)
     if own.nbytes > LARGE:
         give_back()  # what the draws took
-    return own
 
 
 class ShardLayout(Layout):
