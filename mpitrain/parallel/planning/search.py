@@ -7,6 +7,7 @@ the order of that bound, until none of the rest could enter the list (branch and
 import math
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
+from functools import cache
 from itertools import product
 from typing import NamedTuple
 
@@ -158,12 +159,8 @@ class Planner:
         return sorted(halved | {count for count in range(1, min(samples, 8) + 1) if samples % count == 0})
 
     def _by_bound(self, arrangements: Iterable[Arrangement]) -> list[tuple[float, Arrangement]]:
-        bounds: dict[Arrangement, float] = {}
-        found = []
-        for arrangement in arrangements:
-            if (unsharded := arrangement._replace(shard=None)) not in bounds:
-                bounds[unsharded] = _rounded(self._timer.least(unsharded))
-            found.append((bounds[unsharded], arrangement))
+        least = cache(self._timer.least)  # the bound does not depend on the sharding
+        found = [(_rounded(least(one._replace(shard=None))), one) for one in arrangements]
         return sorted(found, key=lambda pair: (pair[0], _intricacy(pair[1])))
 
 

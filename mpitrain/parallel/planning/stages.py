@@ -21,7 +21,7 @@ from mpitrain.nn.selection import experts_in, unevenly_frozen
 from mpitrain.ops.tape.traced import flattened
 from mpitrain.parallel.frozen import Types, are_constant, division_of, frozen_types
 from mpitrain.parallel.frozen_shards import Division, frozen_blocks
-from mpitrain.parallel.partition import cut
+from mpitrain.parallel.partition import cut, fits
 from mpitrain.parallel.pipeline import PipelineSplit
 from mpitrain.parallel.planning.job import Job, Sides
 from mpitrain.parallel.planning.work import BUSIEST, Gradients, Work, slab_share, work_of
@@ -145,11 +145,7 @@ class Cuts:
     def _takes_sequence(self) -> bool:
         if self.surveyed[-1].y_shape[1:-1] != (self._length,):  # it predicts nothing for each position
             return False
-        try:
-            cut(self.job.network, {}, {"sequence": SimpleNamespace(rank=0, size=2)}, 1)
-        except UsageError:
-            return False
-        return True
+        return fits(self.job.network, {"pipeline": 1, "sequence": 2})
 
     def _cut(self, expert: int, tensor: int) -> tuple[Layer, Layout] | None:
         """Return the part of the last expert and tensor rank, which is as large as any, and its layout."""
