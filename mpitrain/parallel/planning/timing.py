@@ -107,7 +107,7 @@ class Timer:
         agreed = sum(self._price("allreduce", sides, along, 32).duration.seconds for along in agreeing)
         seconds = max(play.clock.now for play in plays) + agreed + max(play.update() for play in plays)
         # Ranks that have fewer samples than the busiest one are idle, too.
-        share = self.cuts.job.global_batch / (count * self._samples(arrangement) * sides.size(OWN_SAMPLES))
+        share = self.cuts.job.global_batch / (count * self.cuts.job.mean_samples(arrangement) * sides.size(OWN_SAMPLES))
         busy = sum(count * play.spent.computing * share + play.updating for play in plays) / len(plays)
         sent = [play.sent + count * play.spent.sent for play in plays]
         rows = self.cuts.rows(sides)
@@ -168,18 +168,15 @@ class Timer:
 
     def _crossing(self, arrangement: Arrangement) -> list[float]:
         """Return the bytes of a microbatch between each part and the next."""
-        rows, samples = self.cuts.rows(arrangement.sides), self._samples(arrangement)
+        rows, samples = self.cuts.rows(arrangement.sides), self.cuts.job.mean_samples(arrangement)
         return [samples * rows[part[-1]].given for part in self._parts(arrangement)[:-1]]
-
-    def _samples(self, arrangement: Arrangement) -> float:
-        return self.cuts.job.mean_samples(arrangement)
 
     def _rows(self, arrangement: Arrangement) -> list[Passes]:
         """Return the passes of all rows. Only batch normalisation exchanges beyond the inner sides."""
         sides = arrangement.sides
         if not self.cuts.normalises:
             sides = sides._replace(data=min(2, sides.data * sides.pipeline), pipeline=1)
-        return self._all_passes(sides, self._samples(arrangement))
+        return self._all_passes(sides, self.cuts.job.mean_samples(arrangement))
 
     def _passes(self, sides: Sides, samples: float) -> list[Passes]:
         @cache

@@ -47,7 +47,8 @@ def nothing_fits(planner: Planner, ranks: int, limit: float, limited_by: str) ->
         )
         return f"no mesh of {counted} suits this model with these options; {remedy}"
     arrangement, needed = smallest
-    more = (ranks << doubled for doubled in range(1, (_most_ranks(planner) // ranks).bit_length()))
+    most = min(MOST_RANKS, planner.machine.network.topology.ranks or MOST_RANKS)
+    more = (ranks << doubled for doubled in range(1, (most // ranks).bit_length()))
     enough = next((count for count in more if planner.any_fits(count, limit)), None)
     remedy = f"use that much, or {worded(f'-n {enough}', f'{enough} ranks')}"
     if enough is None:
@@ -56,7 +57,3 @@ def nothing_fits(planner: Planner, ranks: int, limit: float, limited_by: str) ->
         f"{limited_by}: nothing fits into {format_size(limit)} on each of {counted}, expected "
         f"{spelled('memory', format_limit(needed.total))} or more ({arrangement.options}); {remedy}"
     )
-
-
-def _most_ranks(planner: Planner) -> int:
-    return min(MOST_RANKS, planner.machine.network.topology.ranks or MOST_RANKS)
