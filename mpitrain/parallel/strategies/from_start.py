@@ -36,6 +36,10 @@ class FromStart(OwnModels):
         self.start = self.masters.copy()
         self._anchors = ("start",)
 
+    @property
+    def has_exchanged(self) -> bool:
+        return (self.number + 1) % self.every == 0
+
     def expect_writes(self) -> None:
         self._may_differ = True
         if self._anchors and self._unwritten is None:

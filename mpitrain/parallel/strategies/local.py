@@ -92,10 +92,6 @@ class LocalSGD(FromStart):
             self.sits_out = not self.replica_weight
 
     @property
-    def has_exchanged(self) -> bool:
-        return (self.number + 1) % self.every == 0
-
-    @property
     def wants_mean_statistics(self) -> bool:
         return self._draws and self.has_exchanged  # else those of the next round would be old
 

@@ -112,10 +112,6 @@ class SparseLoCo(FromStart):
         merged, messages = world.allreduce(np.array([len(self._hearing), messages])).tolist()
         return float(merged * rounds / messages) if messages else 1.0
 
-    @property
-    def has_exchanged(self) -> bool:
-        return (self.number + 1) % self.every == 0
-
     def learn(self, lr: float) -> bool:
         moved = super().learn(lr)
         if self.has_exchanged and self.layout.size:  # on some stages nothing learns
