@@ -42,20 +42,14 @@ class Locks(Counters):
     """One for each rank's memory. Who wants it draws a ticket there, and waits until the upper half says that it is
     served."""
 
-    def take(self, peer: int) -> None:
-        served, ticket = divmod(self.add(peer), HALF)
-        if served != ticket:
-            self.world.until(lambda: self.read(peer) // HALF == ticket)
-
-    def give(self, peer: int) -> None:
-        self.add(peer, HALF)
-
     @contextmanager
     def taken(self, peer: int) -> Iterator[None]:
         """While it lasts. After an error it stays taken: the job ends."""
-        self.take(peer)
+        served, ticket = divmod(self.add(peer), HALF)
+        if served != ticket:
+            self.world.until(lambda: self.read(peer) // HALF == ticket)
         yield
-        self.give(peer)
+        self.add(peer, HALF)
 
 
 class WorkQueue(Counters):
