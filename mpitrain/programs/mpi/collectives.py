@@ -9,7 +9,7 @@ import numpy as np
 
 from mpitrain.engines.communicator.arguments import in_place, typed
 from mpitrain.engines.communicator.datatypes import held
-from mpitrain.engines.communicator.describe import COLLECTIVES, Describe, begun
+from mpitrain.engines.communicator.describe import COLLECTIVES, Bound, Describe, begun
 from mpitrain.engines.communicator.memory import Action, Region
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.virtual.fabric import Own
@@ -18,6 +18,7 @@ from mpitrain.programs.mpi.buffer_errors import compare_types
 from mpitrain.programs.mpi.messages import Start, as_object, blocking, called, dumped, loaded, nonblocking
 from mpitrain.programs.mpi.place import Place, place_of, reported
 from mpitrain.programs.mpi.requests import Pending, Prequest
+from mpitrain.world import Plan
 
 
 def at_once(name: str, described: Describe) -> Any:
@@ -30,13 +31,17 @@ def at_once(name: str, described: Describe) -> Any:
     return called(name, method)
 
 
+def start_plan(plan: Plan, bound: Bound) -> Pending:
+    """Prepare the buffers of a collective, and start its plan."""
+    for action in bound.before:
+        action()
+    return Pending(work=plan.start(), after=bound.after)
+
+
 def starting(name: str, described: Describe) -> Start:
     def start(comm: MPI.Comm, *args: Any) -> Pending:
         calls = place_of(comm).calls
-        plan, bound = calls.bound(calls.described(name, described, args, {}))
-        for action in bound.before:
-            action()
-        return Pending(work=plan.start(), after=bound.after)
+        return start_plan(*calls.bound(calls.described(name, described, args, {})))
 
     return start
 
@@ -97,13 +102,7 @@ def kept(name: str, described: Describe) -> Any:
     def method(self: Any, *args: Any) -> Prequest:
         calls = place_of(self).calls
         plan, bound = calls.kept(calls.described(name, described, args[:-1], {}))  # without `info`
-
-        def start() -> Pending:
-            for action in bound.before:
-                action()
-            return Pending(work=plan.start(), after=bound.after)
-
-        return Prequest.of_call(start)
+        return Prequest.of_call(partial(start_plan, plan, bound))
 
     return called(name, method)
 
