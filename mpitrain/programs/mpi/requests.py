@@ -393,8 +393,8 @@ def _any(requests: Sequence[MPI.Request], status: MPI.Status | None, wait: bool)
         return MPI.UNDEFINED, True, None
     if wait and len(active) == 1:
         (index,) = active
-        return index, True, _ended(requests, [index], [status] if status is not None else None)[0]
-    if not _until(lambda: any(one.done for one in active.values()), list(active.values()), wait):
+    elif _until(lambda: any(one.done for one in active.values()), list(active.values()), wait):
+        index = next(index for index, one in active.items() if one.done)
+    else:
         return MPI.UNDEFINED, False, None
-    index = next(index for index, one in active.items() if one.done)
     return index, True, _ended(requests, [index], [status] if status is not None else None)[0]
