@@ -23,6 +23,7 @@ from mpitrain.data import Stream
 from mpitrain.data.samples.batch import Batch
 from mpitrain.engines.agreement import agreed, first_rank, first_text
 from mpitrain.errors import UsageError
+from mpitrain.nn.hooks import replaced
 from mpitrain.nn.layer import Call
 from mpitrain.nn.loss import Scored
 from mpitrain.ops.indices import IndexOutOfRange, raise_bad_index
@@ -253,15 +254,13 @@ class Passes:
 
         `finished` gets each unit with a microbatch's gradient of it.
         """
-        usual = self.gradients, self.replay, self.own_sums
-        self.gradients = UnsummedGradients(self.partition, self.strategy, finished)
-        self.replay = None
-        self._is_repeating = True
-        try:
+        with (
+            replaced(self, "gradients", UnsummedGradients(self.partition, self.strategy, finished)),
+            replaced(self, "replay", None),
+            replaced(self, "own_sums", self.own_sums),  # the passes overwrite them
+            replaced(self, "_is_repeating", True),
+        ):
             Passes.forward_and_backward(self, batches, step, counted)
-        finally:
-            self._is_repeating = False
-            self.gradients, self.replay, self.own_sums = usual
 
     def _forward_only(self, microbatches: list[Microbatch]) -> None:
         """Run the forward of a training step, but keep nothing, and leave inputs and running statistics as they are."""
