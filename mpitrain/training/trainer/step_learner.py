@@ -117,7 +117,7 @@ class StepLearner(BoundLearner):
     ):
         self.name = name
         self.network = learner.network
-        self._learns = learner.optimiser is not None
+        self.learns = learner.optimiser is not None
         self._last_loss = math.nan
         self.learner = learner
         self._known_rate = learner.lr
@@ -140,10 +140,6 @@ class StepLearner(BoundLearner):
         given = given._replace(frozen=frozenset(joined(name, one) for one in frozen))
         super().__init__(world, replace(run, own_step=True), given)
         self._probe = LessonProbe(self.replica, self.world)
-
-    @property
-    def learns(self) -> bool:
-        return self._learns
 
     def check_rate(self) -> None:
         """Raise `UsageError` if the program has set the `lr` of the learner since the trainer has read it."""

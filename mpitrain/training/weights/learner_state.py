@@ -74,6 +74,7 @@ class LearnerState:
         attributes: The state that custom layers keep on `self`.
         writes: Applies the program's writes into the weights between two steps.
         survivors: Tracks the living ranks, if training continues after the faults of virtual ranks; else None.
+        learns: Whether the learner has an optimiser.
     """
 
     world: World
@@ -90,6 +91,7 @@ class LearnerState:
     squares_at_start: float
     first_loss: float
     survivors: "Survivors | None"
+    learns = True
 
     def _hold(self, run: Description, model: Layer, mesh: Mesh, replica: Replica, strategy: Strategy) -> None:
         """Store the components built for `run`. `model` is the whole model; `replica` holds this rank's part."""
@@ -107,11 +109,6 @@ class LearnerState:
         name = self.batches.common_name or self.batches.name
         options = replace(self._run.options, global_batch=self.batches.global_batch or None, data=name)
         return replace(self._run, options=options, steps=self.batches.steps)
-
-    @property
-    def learns(self) -> bool:
-        """Whether the learner has an optimiser."""
-        return True
 
     @property
     def is_replicated(self) -> bool:
