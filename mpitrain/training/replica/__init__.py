@@ -98,7 +98,10 @@ def placed(device: Device, inputs: Inputs, dtype: np.dtype) -> Any:
         return map_arrays(lambda array: placed(device, array, dtype), inputs)
     if isinstance(inputs, tuple):
         return tuple(placed(device, part, dtype) for part in inputs)
-    return _cast(device.array(inputs), dtype)
+    array = device.array(inputs)
+    if is_half(dtype) and type(array) is np.ndarray and array.dtype == np.float32 and array.flags.c_contiguous:
+        return cast(array, empty(array.shape, dtype))
+    return array.astype(dtype, copy=False) if array.dtype.kind == "f" else array
 
 
 def own_part(inputs: Inputs, mesh: Mesh, first: bool = False) -> Any:
@@ -115,14 +118,6 @@ def _length(inputs: Inputs) -> int | None:
     """Return the length of axis 1 of some inputs; None if they have none, or several."""
     shapes = {array.shape[1:2] for array in (inputs if isinstance(inputs, tuple) else (inputs,))}
     return shapes.pop()[0] if len(shapes) == 1 and () not in shapes else None
-
-
-def _cast(inputs: Any, dtype: np.dtype) -> Any:
-    if isinstance(inputs, tuple):
-        return tuple(_cast(part, dtype) for part in inputs)
-    if is_half(dtype) and type(inputs) is np.ndarray and inputs.dtype == np.float32 and inputs.flags.c_contiguous:
-        return cast(inputs, empty(inputs.shape, dtype))
-    return inputs.astype(dtype, copy=False) if inputs.dtype.kind == "f" else inputs
 
 
 def _forgets_result(layer: Layer) -> bool:
