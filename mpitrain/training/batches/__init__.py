@@ -697,7 +697,7 @@ class StreamBatches(Batches):
     def dealt(self, step: int, number: int) -> Dealt:
         """Return this rank's share of a microbatch. Its sample numbers seed dropout, so no other rank has them."""
         parts = [share(count, number, self.microbatches) for count in self._counts]
-        own = _indices(parts[self.place - self.group.start])
+        own = np.asarray(parts[self.place - self.group.start], dtype=np.intp)
         return Dealt(own * self.ranks + self.place, tuple(map(len, parts)))
 
 
@@ -708,10 +708,6 @@ def _weighted(batch: Batch, named_rows: np.ndarray | None) -> Batch:
 def name_of(samples: object) -> str:
     """Return the name of `samples` for messages: their `name` attribute, or else the name of their class."""
     return str(getattr(samples, "name", type(samples).__name__))
-
-
-def _indices(part: range) -> np.ndarray:
-    return np.asarray(part, dtype=np.intp)
 
 
 def slab_of(samples: Any, mesh: Mesh) -> "SlabSamples | None":

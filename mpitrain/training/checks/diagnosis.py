@@ -111,10 +111,10 @@ class Diagnosis:
                 text = self._without_source("; its source cannot be searched under a profiler")
             if not text:
                 before = batches and batches.checksum()
-                source = self._search(repeat)
+                source = self._search(repeat).result()
                 if batches and first_rank(self._ranks, batches.checksum() != before) is not None:
                     batches.read_again(self._step - 1)  # the model writes into its inputs, and so did the step
-                    source = self._search(repeat)
+                    source = self._search(repeat).result()
                 text = self._first_of_ranks(source)
         except Exception as error:  # other ranks may wait for this one, so it must end the job
             failure = f"{self._symptom}; the search for its source has failed: {type(error).__name__}: {error}"
@@ -128,16 +128,13 @@ class Diagnosis:
         """
         update = self._learner.update
         before, update.loss_scale = update.loss_scale, LossScale(LEAST_SCALE)
-        fails = first_rank(self._ranks, self._searched(repeat).has_wrong_gradient) is not None
+        fails = first_rank(self._ranks, self._search(repeat).has_wrong_gradient) is not None
         if not fails:
             update.loss_scale = before
         return fails
 
-    def _search(self, repeat: Callable[[NanSearch], Any]) -> Source | None:
-        """Repeat the passes, and return the first source of NaN or inf on this rank; None if there is none."""
-        return self._searched(repeat).result()
-
-    def _searched(self, repeat: Callable[[NanSearch], Any]) -> NanSearch:
+    def _search(self, repeat: Callable[[NanSearch], Any]) -> NanSearch:
+        """Repeat the passes under a search for NaN or inf on this rank, and return that search."""
         stage = self._learner.partition.stage
         search = NanSearch(stage.parts, [*map(stage.place, range(len(stage.parts)))], stage.last)
         with self._state_kept(), observing(search, self._learner.replica):

@@ -348,11 +348,6 @@ class Replica:
         """Return the layers that have been bound to other weights since `resume`."""
         return [layer for layer, own, shown in self._holders if own is not layer.__dict__.get("values") is not shown]
 
-    @property
-    def is_rebound(self) -> bool:
-        """Whether any layer has been bound to other weights since `resume`."""
-        return bool(self.rebound())
-
     def check_bound(self) -> None:
         """Raise `UsageError` if the layers were bound to other arrays in the midst of a pass."""
         if self._learning and self._learning[0].layer.gradients is not self._learning[0].gradients:
