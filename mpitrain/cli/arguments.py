@@ -172,6 +172,12 @@ def check_ranks(ranks: int, most: int) -> None:
         raise UsageError(f"--ranks {ranks}: expected 1 to {most}")
 
 
+def check_at_least(option: str, value: int | None, least: int = 1) -> None:
+    """Raise `UsageError` if an option is given, and its value is below `least`."""
+    if value is not None and value < least:
+        raise UsageError(f"{option} {value}: expected {least} or more")
+
+
 def nbytes_of(text: str, option: str = "--nbytes") -> int:
     """Return the bytes of the size that an option has. Raise `UsageError` if the text is no size."""
     nbytes = parse_size(text)

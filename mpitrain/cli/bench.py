@@ -12,7 +12,7 @@ from cyclopts import App, Parameter
 from mpitrain.base.files import write_json
 from mpitrain.base.files.output_checks import check_outputs
 from mpitrain.cli import bench_predict
-from mpitrain.cli.arguments import Sizes, check_picture, find_typed, one_collective, sizes_of
+from mpitrain.cli.arguments import Sizes, check_at_least, check_picture, find_typed, one_collective, sizes_of
 from mpitrain.cli.bench_memory import memory
 from mpitrain.cli.bench_step import step
 from mpitrain.cli.explain import explained
@@ -118,9 +118,8 @@ class Options:
                 find_typed(collective, name)
         if self.dtype not in DTYPES:
             raise UsageError(f"--dtype {self.dtype}: expected one of {', '.join(DTYPES)}")
-        for name, value, least in (("rounds", self.rounds, 1), ("seed", self.seed, 0)):
-            if value < least:
-                raise UsageError(f"--{name} {value}: expected {least} or more")
+        check_at_least("--rounds", self.rounds)
+        check_at_least("--seed", self.seed, 0)
         for name, wanted in CALIBRATED.items() if self.predict is not None else ():
             if (found := getattr(self, name)) not in (None, wanted):
                 raise UsageError(f"--predict {self.predict}: expected --{name} {wanted}, found {found}")

@@ -7,7 +7,7 @@ import numpy as np
 from mpitrain.base.files import read, write_asked
 from mpitrain.base.files.output_checks import check_outputs, check_second_file
 from mpitrain.base.messages.sizes import KIB, MIB, format_size
-from mpitrain.cli.arguments import Sizes, sizes_of
+from mpitrain.cli.arguments import Sizes, check_at_least, sizes_of
 from mpitrain.cli.bench import check_room, room
 from mpitrain.cli.inputs import tuning_file
 from mpitrain.engines.agreement import agreed
@@ -42,8 +42,7 @@ def calibrate(*, nbytes: Sizes = MEASURED_SIZES, out: Path = Path("calibration.j
         Samples of each algorithm.
     """
     sizes, only_flat = sizes_of(nbytes), out.suffix == ".toml"
-    if rounds < 1:
-        raise UsageError(f"--rounds {rounds}: expected 1 or more")
+    check_at_least("--rounds", rounds)
     from mpitrain.engines.init import init
 
     with init() as world:

@@ -17,7 +17,7 @@ from rich.table import Table
 from mpitrain.base.messages.console import Console
 from mpitrain.base.messages.sizes import format_size, parse_size
 from mpitrain.base.messages.spelling import as_flags, flag
-from mpitrain.cli.arguments import check_ranks
+from mpitrain.cli.arguments import check_at_least, check_ranks
 from mpitrain.data import Form
 from mpitrain.data.readers.sounds import LONGEST as LONGEST_SOUND
 from mpitrain.data.samples.schema import schema_in
@@ -122,8 +122,7 @@ def mesh(
         if ranks != sides.size():
             raise UsageError(f"--mesh {sides}: expected -n {sides.size()}, found {ranks}; omit -n, or change the mesh")
     check_ranks(ranks := (8 if ranks is None else ranks) if sides is None else sides.size(), MOST_RANKS)
-    if top < 1:
-        raise UsageError(f"--top {top}: expected 1 or more")
+    check_at_least("--top", top)
     typed = replace(Config(**options.values()), mesh=AUTO)
     config, layers, sample, count = described(typed)
     batch = config.global_batch_on(ranks, count)

@@ -18,7 +18,7 @@ from mpitrain.analysis.scaling.step import Load, Point, Priced, cheapest, load, 
 from mpitrain.base.files import write_json
 from mpitrain.base.files.output_checks import check_outputs
 from mpitrain.base.messages.console import Console, styled
-from mpitrain.cli.arguments import SEVERAL, Bandwidth, Latency, check_picture, nbytes_of
+from mpitrain.cli.arguments import SEVERAL, Bandwidth, Latency, check_at_least, check_picture, nbytes_of
 from mpitrain.cli.inputs import algorithm_files
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import CATALOGUE, find, full_name
@@ -82,8 +82,7 @@ class Options:
 
 def check(options: Options) -> None:
     """`UsageError` for the first that is wrong."""
-    if options.batch is not None and options.batch < 1:
-        raise UsageError(f"--batch {options.batch}: expected 1 or more")
+    check_at_least("--batch", options.batch)
     for name, value in (("speed", options.speed), ("samples", options.samples)):
         if value is not None and not 0 < value < float("inf"):
             raise UsageError(f"--{name} {value}: expected a number above 0")

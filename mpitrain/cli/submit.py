@@ -15,6 +15,7 @@ from typing import Annotated, Any, NamedTuple
 from cyclopts import Parameter
 
 from mpitrain.base.files import toml
+from mpitrain.cli.arguments import check_at_least
 from mpitrain.cli.delimiter import with_delimiter
 from mpitrain.cli.early_start import option_files
 from mpitrain.cli.options import Asked, check_data, check_ranks_of_job, train_options
@@ -148,8 +149,7 @@ def submit(
         "job-name": job_name, "exclusive": exclusive, "mem": mem,
     }  # fmt: skip
     typed = {name: value for name, value in asked.items() if value is not None}
-    if ranks_per_node is not None and ranks_per_node < 1:
-        raise UsageError(f"--ranks-per-node {ranks_per_node}: expected 1 or more")
+    check_at_least("--ranks-per-node", ranks_per_node)
     if jobs is not None and jobs > MOST_JOBS:
         raise UsageError(f"--jobs {jobs}: expected at most {MOST_JOBS}; for more ranks, give each job more --nodes")
     if mem is not None and not re.fullmatch(r"[0-9]+([KMGT]B?)?", mem, re.IGNORECASE):

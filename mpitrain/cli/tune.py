@@ -8,7 +8,7 @@ from cyclopts import Parameter
 
 from mpitrain.base.files import write_asked
 from mpitrain.base.files.output_checks import check_nothing_lost, check_outputs
-from mpitrain.cli.arguments import Sizes, sizes_of
+from mpitrain.cli.arguments import Sizes, check_at_least, sizes_of
 from mpitrain.cli.bench import check_room
 from mpitrain.cli.explain import collectives_of
 from mpitrain.cli.inputs import tuning_file
@@ -51,8 +51,7 @@ def tune(
         openmpi FILE: measure Open MPI's own algorithms too, and write the best ones as rules for Open MPI.
     """
     names, sizes = collectives_of(collectives), sizes_of(nbytes)
-    if rounds < 1:
-        raise UsageError(f"--rounds {rounds}: expected 1 or more")
+    check_at_least("--rounds", rounds)
     from mpitrain.engines.init import init
 
     with init() as world:
