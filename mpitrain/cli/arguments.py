@@ -17,7 +17,7 @@ from mpitrain.collectives.algorithm import Algorithm, Opaque, sides_of
 from mpitrain.collectives.catalogue import CATALOGUE, collectives_of, find, full_name, listed, own_file
 from mpitrain.collectives.graphs import graph_of, is_graph_file
 from mpitrain.collectives.step_table import table_of
-from mpitrain.errors import UsageError
+from mpitrain.errors import ScheduleError, UsageError
 from mpitrain.training.command.flags import Whole
 from mpitrain.training.description.options import BANDWIDTH_HELP, LATENCY_HELP
 
@@ -54,6 +54,13 @@ def find_typed(collective: str, name: str) -> Algorithm | Opaque:
         remedy = f"type `{of[0]} --algorithm {name}` after the command"
         raise UsageError(f"{name} is for {of[0]}, not for {collective}: {remedy}")
     return find(collective, name)
+
+
+def with_steps(found: Algorithm | Opaque, purpose: str) -> Algorithm:
+    """Return an algorithm whose steps are needed for a `purpose`, such as "draw". Raise for the MPI library's."""
+    if isinstance(found, Opaque):
+        raise ScheduleError(f"{found}: the MPI library does not show its steps, so there is nothing to {purpose}")
+    return found
 
 
 def _respelled(word: str) -> str:

@@ -22,6 +22,7 @@ from mpitrain.cli.arguments import (
     ring_of_sequence,
     spelled_words,
     split_words,
+    with_steps,
 )
 from mpitrain.cli.inputs import algorithm_files
 from mpitrain.collectives.algorithm import Algorithm, Opaque
@@ -134,11 +135,9 @@ def draw(
         from mpitrain.parallel.sequence import drawn
 
         print(f"{drawn(ranks)}\n\nKeys and values travel by an allgather, their gradients by a reduce-scatter:\n")
-    if opaque := next((one for one in found if isinstance(one, Opaque)), None):
-        raise ScheduleError(f"{opaque}: the MPI library does not show its steps, so there is nothing to draw")
+    drawable = [with_steps(one, "draw") for one in found]
     known, missing = list[Algorithm](), list[ScheduleError]()
-    for one in found:
-        assert isinstance(one, Algorithm)
+    for one in drawable:
         try:
             applicable(one, [ranks])
             known.append(one)

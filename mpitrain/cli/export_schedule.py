@@ -7,13 +7,13 @@ from cyclopts import Parameter
 
 from mpitrain.base.files import write_asked
 from mpitrain.base.files.output_checks import check_outputs
-from mpitrain.cli.arguments import Ranks, algorithms, check_ranks, nbytes_of, one_collective, ranks_for
+from mpitrain.cli.arguments import Ranks, algorithms, check_ranks, nbytes_of, one_collective, ranks_for, with_steps
 from mpitrain.cli.inputs import algorithm_files
-from mpitrain.collectives.algorithm import Opaque, segments_of
+from mpitrain.collectives.algorithm import segments_of
 from mpitrain.collectives.formats.goal import to_goal
 from mpitrain.collectives.formats.msccl_export import to_msccl
 from mpitrain.collectives.step_table import root_for
-from mpitrain.errors import ScheduleError, UsageError
+from mpitrain.errors import UsageError
 
 MOST_RANKS = 1 << 16
 
@@ -61,11 +61,10 @@ def export_schedule(
     if suffix == ".goal" and nbytes is None:
         raise UsageError(f"--output {output}: GOAL lists the bytes of each message: expected --nbytes, such as 1M")
     check_outputs({"--output": output}, algorithm_files(algorithm))
-    found, *more = algorithms(collective, algorithm).values()
+    asked, *more = algorithms(collective, algorithm).values()
     if more:
         raise UsageError(f"--algorithm {algorithm}: expected one algorithm, since a file holds one")
-    if isinstance(found, Opaque):
-        raise ScheduleError(f"{found}: the MPI library does not show its steps, so there is nothing to export")
+    found = with_steps(asked, "export")
     ranks = ranks_for([found], ranks, 8)
     check_ranks(ranks, MOST_RANKS)
     size = 0 if nbytes is None else nbytes_of(nbytes)

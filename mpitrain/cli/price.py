@@ -33,6 +33,7 @@ from mpitrain.cli.arguments import (
     nbytes_of,
     ranks_for,
     ring_of_sequence,
+    with_steps,
 )
 from mpitrain.cli.inputs import algorithm_files
 from mpitrain.cli.price_table import PriceRow, Prices, Quote, records, show, time_range
@@ -141,8 +142,7 @@ def _show_prices(
     if collective == "sequence":
         return _show_sequence(ranks, found, sizes, list(map(quote, ring_of_sequence(algorithm))))
     for one in asked.values():
-        if not isinstance(one, Algorithm):
-            raise ScheduleError(f"{one}: the MPI library does not show its steps, so there is nothing to price")
+        with_steps(one, "price")
     root = _common_root(asked)
     slow = ranks >= (MANY_RANKS if isinstance(found.topology, Flat) else MANY_ROUTED_RANKS)
     priced = _in_parallel(partial(_named_row, quote, collective), list(asked), slow)

@@ -5,8 +5,7 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
-from mpitrain.cli.arguments import Ranks, algorithms, asked_for, check_ranks, own_size, ranks_for
-from mpitrain.collectives.algorithm import Opaque
+from mpitrain.cli.arguments import Ranks, algorithms, asked_for, check_ranks, own_size, ranks_for, with_steps
 from mpitrain.collectives.catalogue import CATALOGUE, collectives_of, listed, near, own_file
 from mpitrain.collectives.graphs import graph_of
 from mpitrain.collectives.schedule import spell
@@ -56,9 +55,8 @@ def prove(
         families = asked_for([algorithm], None, everywhere=True)
     for family, named in (dict.fromkeys(CATALOGUE) if None in families else families).items():
         assert family is not None
-        for found in algorithms(family, named).values():
-            if isinstance(found, Opaque):
-                raise ScheduleError(f"{found}: the MPI library does not show its steps, so there is nothing to prove")
+        for asked in algorithms(family, named).values():
+            found = with_steps(asked, "prove")
             began = time.perf_counter()
             table, most = table_of(found), ranks_for([found], ranks, 16)
             only, is_graph = own_size(found), graph_of(found) is not None
