@@ -46,7 +46,8 @@ def footprint(world: World, config: Config, dataset: DescribedSamples) -> dict[s
     beyond what there was before. Trains twice for a few steps. Collective."""
     with closing(build(world, config, dataset)) as trainer:
         samples, (parts, layers) = trainer.global_batch, _kept(trainer)
-    _empty()
+    gc.collect()  # leave nothing of the first training
+    give_back()
     tracemalloc.start()
     try:
         before = _traced()
@@ -63,12 +64,6 @@ def footprint(world: World, config: Config, dataset: DescribedSamples) -> dict[s
         "model": config.model, "ranks": world.size, "global_batch": samples, "precision": config.precision,
         "kept": parts, "kept_total": kept, "peak": most, "ratio": most / kept, "layers": dict(layers),
     }  # fmt: skip
-
-
-def _empty() -> None:
-    """Leave nothing of what was there."""
-    gc.collect()
-    give_back()
 
 
 def _kept(trainer: Trainer) -> tuple[dict[str, int], Mapping[str, int]]:

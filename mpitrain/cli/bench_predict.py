@@ -2,16 +2,14 @@
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 from mpitrain.collectives.catalogue import LIBRARY
 from mpitrain.errors import UsageError
 from mpitrain.tools.measure.calibration import schedule_of
 from mpitrain.tools.measure.costs.file import Calibration, alike, nearest, of_place, read_calibrations
 from mpitrain.tools.measure.costs.model import Errors
+from mpitrain.tools.measure.records import Record
 from mpitrain.world import World
-
-Record = dict[str, Any]
 
 
 def calibrations_of(world: World, path: Path | None) -> tuple[Calibration, ...]:

@@ -187,7 +187,8 @@ def submit(
     text = job.script()
     if dry_run:
         print(text, end="")
-        _warn_of_variables(job)
+        if names := _overriding(job):
+            print(f"mpitrain: {', '.join(names)} would beat this script's lines: unset before sbatch", file=sys.stderr)
         if not job.requeue:
             print(
                 "mpitrain: the next job gets no options that you give sbatch: write them into the script",
@@ -331,11 +332,6 @@ def _overriding(job: Job) -> list[str]:
     """Return the variables that are set, and would beat binding lines of the script."""
     names = (VARIABLES.get(name, f"SBATCH_{name.upper().replace('-', '_')}") for name in job.binding & {*job.options})
     return sorted(name for name in names if name in os.environ)
-
-
-def _warn_of_variables(job: Job) -> None:
-    if names := _overriding(job):
-        print(f"mpitrain: {', '.join(names)} would beat this script's lines: unset before sbatch", file=sys.stderr)
 
 
 def _queued(job: Job, text: str, ranks_per_node: int | None) -> str:
