@@ -102,23 +102,13 @@ def default(collective: str, nbytes: int, crowded: bool, allowed: Allowed) -> Ch
         engine = allowed.engines[0]
         algorithm = "direct" if engine == "shared" else IN_RANK_ORDER[collective]
         return Choice(collective, algorithm, engine, "the operation does not commute: rank order kept", "none")
-    table = MORE_RANKS_THAN_CORES if crowded else A_CORE_EACH
+    rows = (MORE_RANKS_THAN_CORES if crowded else A_CORE_EACH)[collective]
     where = "more ranks than cores" if crowded else "a core for each rank"
-    return looked_up(table, collective, nbytes, allowed, where)
-
-
-def looked_up(table: Table, collective: str, nbytes: int, allowed: Allowed, where: str) -> Choice:
-    rows = table[collective]
     place = next(i for i, row in enumerate(rows) if row.up_to is None or nbytes <= row.up_to)
     possible = [way for way in rows[place].ways if allowed.allows(collective, way)]
-    bounds = [f"above {_bound(row)}" for row in rows[:place][-1:]] + [
-        f"up to {_bound(row)}" for row in rows[place : place + 1] if row.up_to is not None
+    bounds = [f"above {format_size(row.up_to)}" for row in rows[:place][-1:] if row.up_to is not None] + [
+        f"up to {format_size(row.up_to)}" for row in rows[place : place + 1] if row.up_to is not None
     ]
     reason = f"built-in table: {', '.join([*bounds, where])}"
     runner_up = str(possible[1]) if len(possible) > 1 else "none"
     return Choice(collective, possible[0].algorithm, possible[0].engine, reason, runner_up)
-
-
-def _bound(row: Row) -> str:
-    """A bound in words; a row without one is the last, and bounds nothing."""
-    return "any size" if row.up_to is None else format_size(row.up_to)
