@@ -1,6 +1,5 @@
 """Run the calls of one communicator that our engines make."""
 
-from collections.abc import Iterator
 from functools import lru_cache
 from typing import Any
 
@@ -8,7 +7,7 @@ import numpy as np
 
 from mpitrain.collectives.algorithm import Algorithm, Opaque
 from mpitrain.collectives.catalogue import CATALOGUE, find
-from mpitrain.collectives.steps import INPUT, OUTPUT, Chunks, Step
+from mpitrain.collectives.steps import INPUT, OUTPUT, Step
 from mpitrain.engines.binding import schedule_of
 from mpitrain.engines.communicator.choice import AUTO, Choices, Selection
 from mpitrain.engines.communicator.describe import Bound, Describe, Description, Member
@@ -39,7 +38,7 @@ def own_counts_suffice(algorithm: Algorithm, rank: int, size: int, root: int) ->
         (chunks.start, chunks.stop) == (peer, peer + 1)
         for peer in others
         for step in schedule.program(peer)
-        for chunks in _chunks(step)
+        for chunks in step.named
     )
 
 
@@ -48,14 +47,6 @@ def _direct(step: Step) -> bool:
     sent = all(send.chunks == INPUT[send.peer] for send in step.send)
     received = all(receive.chunks == OUTPUT[receive.peer] for receive in step.recv)
     return sent and received and all(move.source.space is INPUT and move.target.space is OUTPUT for move in step.local)
-
-
-def _chunks(step: Step) -> Iterator[Chunks]:
-    for message in (*step.send, *step.recv):
-        yield message.chunks
-    for move in step.local:
-        yield move.source
-        yield move.target
 
 
 class Calls:
