@@ -12,6 +12,7 @@ from mpitrain.engines.binding import schedule_of
 from mpitrain.engines.communicator.choice import AUTO, Choices, Selection
 from mpitrain.engines.communicator.describe import Bound, Describe, Description, Member
 from mpitrain.engines.communicator.requests import CollectivePrequest, CollectiveRequest, started
+from mpitrain.engines.execute import call_each
 from mpitrain.engines.executor.rows import numbers_of
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.progress import NONE, THREAD
@@ -75,11 +76,9 @@ class Calls:
         self._run(bound, self._arguments(description, self._way(description), bound, self._told(description)))
 
     def _run(self, bound: Bound, arguments: tuple[Any, ...]) -> None:
-        for action in bound.before:
-            action()
+        call_each(bound.before)
         self.world._run(*arguments)
-        for action in bound.after:
-            action()
+        call_each(bound.after)
 
     def start(self, description: Description) -> CollectiveRequest:
         return CollectiveRequest(started(*self.bound(description), self.world.progress))

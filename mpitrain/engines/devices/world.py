@@ -6,6 +6,7 @@ has been chosen for all ranks (`transport`). All calls of a collective give arra
 
 import os
 from collections.abc import Callable
+from functools import partial
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias, cast
 
@@ -13,6 +14,7 @@ from mpitrain.base.array import as_array, is_traced, namespace
 from mpitrain.engines.devices.messages import DeviceMessages, StagedWindow
 from mpitrain.engines.devices.pinned import PinnedWorld
 from mpitrain.engines.devices.streams import StreamWorld, is_reached
+from mpitrain.engines.execute import call_each
 from mpitrain.world import AlgorithmLike, Array, Envelope, Event, Window, Work, World
 
 if TYPE_CHECKING:
@@ -51,12 +53,7 @@ class DeviceWorld(World):
     def observe(self, observer: Callable[[Event], None]) -> Callable[[], None]:
         """Of both sides; of works on devices the host hears when it looks, at the latest in `settle`."""
         ends = self.host.observe(observer), self.devices.observe(observer)
-
-        def end() -> None:
-            for one in ends:
-                one()
-
-        return end
+        return partial(call_each, ends)
 
     def move_on(self) -> None:
         self.devices.move_on()

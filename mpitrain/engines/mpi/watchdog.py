@@ -31,6 +31,7 @@ from dataclasses import replace
 from typing import Any
 
 from mpitrain.base.messages.rank_names import listed
+from mpitrain.engines.execute import call_each
 from mpitrain.engines.mpi.mailbox import Mailbox
 from mpitrain.engines.mpi.progress_thread import WORKS
 from mpitrain.engines.mpi.start import LEAVING, LEAVING_ENDS_THE_JOB, MPI, before_finalize
@@ -461,8 +462,7 @@ class Watch:
         return self._has_threads or threading.current_thread() is not self._thread
 
     def _abort(self) -> None:
-        for prepare in BEFORE_ABORT:
-            prepare()
+        call_each(BEFORE_ABORT)
         if self._may_call_mpi():
             MPI.COMM_WORLD.Abort(1)
         os._exit(1)  # the launcher ends the job then

@@ -23,7 +23,7 @@ from mpitrain.engines.buffers import flat
 from mpitrain.engines.cache import CallCache, Entry, is_on_container, key_of
 from mpitrain.engines.call import Call
 from mpitrain.engines.check import wanted
-from mpitrain.engines.execute import BoundStep, StagedPlan
+from mpitrain.engines.execute import BoundStep, StagedPlan, call_each
 from mpitrain.engines.executor.instructions import shape_of
 from mpitrain.engines.executor.routines import Collective, Engine, TableCheck, TablePlan
 from mpitrain.engines.formulas import pinned, value_of
@@ -319,8 +319,7 @@ class MPIWorld(ScheduledWorld):
     def abort(self, code: int = 1) -> NoReturn:
         if not isinstance(sys.exc_info()[1] or getattr(sys, "last_value", None), MPI.Exception):
             tell("failed")
-        for prepare in BEFORE_ABORT:
-            prepare()
+        call_each(BEFORE_ABORT)
         MPI.COMM_WORLD.Abort(code)
         raise SystemExit(code)
 
