@@ -171,18 +171,15 @@ class GroupOfMessages(Messages):
     def __init__(self, nccl: Nccl, stage: Stage):
         module, comm, stream = nccl
         self._module = module
-        self._calls = [
-            (call, (address(array), *nccl.amount(array), peer, stream.ptr))
+        self._calls: list[Action] = [
+            partial(call, address(array), *nccl.amount(array), peer, stream.ptr)
             for call, messages in ((comm.send, stage.send), (comm.recv, stage.recv))
             for peer, array in messages
         ]
         self._arrays = stage.send, stage.recv  # kept alive
 
     def post(self) -> Requests:
-        self._module.groupStart()
-        for call, arguments in self._calls:
-            call(*arguments)
-        self._module.groupEnd()
+        _group(self._module, self._calls)
         return []
 
 
