@@ -11,7 +11,7 @@ from mpitrain.collectives.steps import INPUT, OUTPUT, Step
 from mpitrain.engines.binding import schedule_of
 from mpitrain.engines.communicator.choice import AUTO, Choices, Selection
 from mpitrain.engines.communicator.describe import Bound, Describe, Description, Member
-from mpitrain.engines.communicator.requests import CollectivePrequest, CollectiveRequest, started
+from mpitrain.engines.communicator.requests import CollectiveRequest, started
 from mpitrain.engines.execute import call_each
 from mpitrain.engines.executor.rows import numbers_of
 from mpitrain.engines.mpi.start import MPI
@@ -100,18 +100,11 @@ class Calls:
         )
         return plan, bound
 
-    def keep(self, description: Description) -> CollectivePrequest:
-        return CollectivePrequest(self.world.progress, *self.kept(description))
-
     def kept(self, description: Description) -> tuple[Plan, Bound]:
         """For a call that is made again and again. Collective."""
         way, bound = self._way(description, kept=True), description.bind()
         arguments = self._arguments(description, way, bound, self._told(description))
         return self.world._bound(*arguments, kept=True, element=description.element), bound
-
-    def empty(self, count: int, dtype: Any) -> np.ndarray:
-        self.choices.lend()
-        return self.world.empty(count, dtype)
 
     @staticmethod
     def _arguments(description: Description, way: Selection, bound: Bound, counts: list[int] | None) -> tuple[Any, ...]:

@@ -20,7 +20,7 @@ from mpitrain.engines.communicator.describe import COLLECTIVES, Bound, Descripti
 from mpitrain.engines.communicator.memory import Region
 from mpitrain.engines.communicator.methods import without_hints
 from mpitrain.engines.communicator.operations import name_of
-from mpitrain.engines.communicator.requests import AnnouncedRequest, CollectiveRequest, Run
+from mpitrain.engines.communicator.requests import AnnouncedRequest, CollectivePrequest, CollectiveRequest, Run
 from mpitrain.engines.execute import call_each
 from mpitrain.engines.executor.routines import Announcer, Collective, Routine, TableCheck
 from mpitrain.engines.formulas import NoFormula, least, most
@@ -103,7 +103,8 @@ class Dispatch(Calls):
     def empty(self, count: int, dtype: Any) -> np.ndarray:
         if not self.choices.lent:
             self.cache.clear()  # some of the library's persistent calls become ours
-        return super().empty(count, dtype)
+        self.choices.lend()
+        return self.world.empty(count, dtype)
 
     def announce(self, name: str, root: Any = None, op: Any = None) -> None:
         """Compare the name, root and operation of a call of the library. On one node this waits for no other rank."""
@@ -153,7 +154,7 @@ class Dispatch(Calls):
         name, args = given[0], given[1:]
         description = self.described(name, PERSISTENT[name], *without_hints(args, named))
         if not self.by_library(description, kept=True):
-            return self.keep(description)
+            return CollectivePrequest(self.world.progress, *self.kept(description))
         if not _key_tells_all(description, arrays, (*args, *named.values())):
             key = None
         return self._remembered(key, self._blocking(name, description, "plan of "))(arrays, given, named)
@@ -178,7 +179,8 @@ class Dispatch(Calls):
 
     def _variant(self, routine: Collective, name: str, description: Description, shifts: tuple[int, int]) -> Collective:
         """Return a routine of the world as the call of this method needs it."""
-        routine = routine.variant(description.element, shifts, self._reported_as(name, description))
+        is_named = description.collective in self.choices.algorithms  # then reports of hangs show that algorithm
+        routine = routine.variant(description.element, shifts, None if is_named else name)
         routine.as_request = self._request_of if name in BLOCKING_NAMES else None
         return routine
 
@@ -187,10 +189,6 @@ class Dispatch(Calls):
         if description.exchanged and description.received_counts is None and world.check:
             world.check.agree(self._signature(description))  # before the root's counts go through the library
         return super()._told(description)
-
-    def _reported_as(self, name: str, description: Description) -> str | None:
-        """Return the method's name for reports of hangs; None if they should show the algorithm that was asked for."""
-        return None if description.collective in self.choices.algorithms else name
 
     def _remembered(self, key: Any, entry: Entry) -> Again:
         self.cache.remember(key, entry)
