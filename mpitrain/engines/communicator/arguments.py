@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.engines.communicator.datatypes import NO_FORM, Form, form_of, form_of_dtype, held
+from mpitrain.engines.communicator.datatypes import NO_FORM, Form, form_of, held
 from mpitrain.engines.communicator.memory import BOTTOM, Memory, Region, memory_of
 from mpitrain.engines.formulas import index, least
 from mpitrain.engines.mpi.start import MPI
@@ -169,7 +169,7 @@ def _base(parts: _Parts, written: bool) -> tuple[Memory, MPI.Datatype | None, Fo
     if isinstance(wanted, np.dtype):
         datatype = DATATYPES.get(wanted.char)
         if datatype is None and (wanted.char == "e" or wanted.name == "bfloat16"):
-            return memory, None, form_of_dtype(wanted)
+            return memory, None, Form(wanted.itemsize, wanted.itemsize, wanted, dense=True)
         wanted = wanted.char
     datatype = DATATYPES.get(wanted)
     if datatype is None:

@@ -62,11 +62,6 @@ def _dtype(datatype: MPI.Datatype, extent: int) -> np.dtype:
     return found if found.kind in "biufc" and found.itemsize == extent else np.dtype((np.void, max(extent, 1)))
 
 
-def form_of_dtype(dtype: np.dtype) -> Form:
-    """Of a number that this MPI does not know."""
-    return Form(dtype.itemsize, dtype.itemsize, dtype, True)
-
-
 class HeldType(MPI.Datatype):
     """Another name for a derived type, which stays valid if the program frees its own.
 

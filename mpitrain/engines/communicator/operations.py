@@ -65,8 +65,10 @@ _KNOWN: dict[tuple[int, int], Combination] = {}
 
 def combination(op: MPI.Op, datatype: MPI.Datatype | None, form: Form) -> Combination:
     """`MPI.Exception` where the library would raise it: the operation is null, or not for this type."""
-    if datatype is None:
-        return _on_numbers_of_ours(op, form)
+    if datatype is None:  # numbers that only our engines know
+        if op.handle not in NUMPY or form.dtype is None:
+            raise MPI.Exception(MPI.ERR_OP)
+        return Combination(NUMPY[op.handle], form.dtype, True)
     key = (op.handle, datatype.handle)
     known = _KNOWN.get(key)
     if known is None:
@@ -92,12 +94,6 @@ def _combination(op: MPI.Op, datatype: MPI.Datatype, form: Form) -> Combination:
     if op.handle in NUMPY and form.dtype.kind in "iufc":
         return Combination(NUMPY[op.handle], form.dtype, True)
     return Combination(Op(name, partial(_combine, reduce, datatype, commutative), commutative), form.dtype, commutative)
-
-
-def _on_numbers_of_ours(op: MPI.Op, form: Form) -> Combination:
-    if op.handle not in NUMPY or form.dtype is None:
-        raise MPI.Exception(MPI.ERR_OP)
-    return Combination(NUMPY[op.handle], form.dtype, True)
 
 
 def _combine(
