@@ -103,10 +103,10 @@ class Call:
         return [partial(arithmetic.divide, self.result, self.divisor)] if self.divisor else []
 
 
-def finish(call: Call, blocks_come_first: bool = False) -> Callable[[np.ndarray], Any] | None:
+def finish(call: Call) -> Callable[[np.ndarray], Any] | None:
     """What is left to do to an array in which such a call was made, and its result; None if it is the result as it is.
 
-    `blocks_come_first`: every rank's block was put at the beginning, as MPI does.
+    The MPI library has made the call, and has put this rank's block at the beginning.
     """
     divisor = call.divisor
     if call.collective == "reduce" and call.rank != call.root:
@@ -118,7 +118,7 @@ def finish(call: Call, blocks_come_first: bool = False) -> Callable[[np.ndarray]
 
     def finished(array: np.ndarray) -> np.ndarray:
         result = array.reshape(-1)[start:stop] if by_blocks else array
-        if start and blocks_come_first:
+        if start:
             result[...] = array.reshape(-1)[: stop - start]
         if divisor:
             divide(result, divisor)

@@ -39,8 +39,8 @@ class Simple:
     datatype: MPI.Datatype | None
     form: Form
 
-    def region(self, blocks: int = 1) -> Region:
-        return Region(self.memory, self.datatype, self.form, [(self.start, self.count * blocks)])
+    def region(self) -> Region:
+        return Region(self.memory, self.datatype, self.form, [(self.start, self.count)])
 
     @property
     def nbytes(self) -> int:

@@ -49,7 +49,7 @@ class LibraryRoutine:
         if not self._blocks:
             start = method.of(comm, blocking=False)
             self._blocking = lambda given: messenger.wait(_listed(start(given)))
-        self._plain, self.finish = method.shown is None, finish(call, blocks_come_first=True)
+        self._plain, self.finish = method.shown is None, finish(call)
 
     def make(self, given: Any, array: np.ndarray) -> Any:
         """One of them, whose result lies in `array`; it leaves no record."""

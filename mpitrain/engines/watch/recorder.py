@@ -114,19 +114,15 @@ class Recorder:
         """Whose calls they are."""
         self.who = {"rank": rank, "size": size, "pid": os.getpid(), "host": socket.gethostname()}
 
-    def keep(self, folder: Path, rank: int, size: int, world: World | None = None) -> None:
+    def keep(self, folder: Path, rank: int, size: int, world: World) -> None:
         """Record in a file in that folder from now on. `UsageError` if there can be none.
 
-        The ranks of each node of `world` share a file; then this is collective. Without a world, a rank is a node.
+        The ranks of each node of `world` share a file. Collective.
         """
         self.of(rank, size)
-        path = folder / f"node{rank if world is None else world.node}.calls"
-        if world is None:
-            _create(path, 1)
-            self._attach(path, 0)
-        else:
-            agreed(world, lambda: None if world.node_rank else _create(path, world.node_size))
-            agreed(world, lambda: self._attach(path, world.node_rank))
+        path = folder / f"node{world.node}.calls"
+        agreed(world, lambda: None if world.node_rank else _create(path, world.node_size))
+        agreed(world, lambda: self._attach(path, world.node_rank))
 
     def _attach(self, path: Path, ring: int) -> None:
         start = HEAD.size + ring * RING
@@ -277,9 +273,9 @@ class Note:
 class Notes(dict[str, Note]):
     """Those of a world's calls that are known by their names alone, by name."""
 
-    def __init__(self, tally: Any, collective: int = 1):
-        self._tally, self._collective = tally, collective
+    def __init__(self, tally: Any):
+        self._tally = tally
 
     def __missing__(self, name: str) -> Note:
-        note = self[name] = Note(self._tally, name, collective=self._collective)
+        note = self[name] = Note(self._tally, name)
         return note

@@ -8,6 +8,7 @@ import pytest
 from deadlines import LIMIT, wait_until
 
 from mpitrain.cli import main
+from mpitrain.engines.solo import SoloWorld
 from mpitrain.engines.watch.autopsy import read
 from mpitrain.engines.watch.recorder import Recorder
 
@@ -127,7 +128,7 @@ def test_why_the_job_ended_is_said_again(launch, tmp_path, capfd, absent):
     ],
 )
 def test_damaged_records_are_one_line(tmp_path, capfd, was, becomes):
-    Recorder().keep(tmp_path, 0, 2)
+    Recorder().keep(tmp_path, 0, 2, SoloWorld())
     (path,) = tmp_path.iterdir()
     path.write_bytes(path.read_bytes().replace(was.encode(), becomes.encode()))
     code, told = autopsy(capfd, tmp_path)
