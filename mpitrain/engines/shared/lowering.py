@@ -40,7 +40,6 @@ from mpitrain.collectives.steps import (
     Send,
     Space,
     Step,
-    scratch_chunks,
 )
 from mpitrain.engines.binding import schedule_of
 
@@ -300,13 +299,12 @@ class Tasks:
         self.turns.append(next(self._turn))
         return len(self.ranks) - 1
 
-    def _own_all(self, rank: int) -> int:
+    def _own_all(self, rank: int) -> None:
         """The caller may have written, or may write, everything. What the rank's program never names, nobody uses."""
         task = self._task(rank)
         named = set(_named(self.schedule.programs[rank]))
         named |= {chunks._replace(space=INPUT) for chunks in named if self.moved[rank] and chunks.space is OUTPUT}
         self.conflicts.writes(task, {cell for chunks in named for cell in Location(rank, chunks).cells()})
-        return task
 
     def _read(self, source: Location) -> int:
         task = self._task(source.rank)
@@ -341,12 +339,11 @@ class Lowered(NamedTuple):
     """Every rank's groups: the first is its entry and the last its leaving, without actions.
 
     Ranks in `kept` have staging memory as their output, and their caller's memory, as their input, stays as it
-    is. `scratch` is how many chunks of scratch any rank uses.
+    is.
     """
 
     groups: tuple[tuple[Group, ...], ...]
     kept: frozenset[int]
-    scratch: int
 
 
 def lower(schedule: Schedule) -> Lowered:
@@ -383,7 +380,6 @@ def _lower(schedule: Schedule, direct: bool) -> Lowered:
             for rank, own in enumerate(groups)
         ),
         frozenset(rank for rank in range(schedule.size) if tasks.moved[rank]),
-        max(scratch_chunks(program) for program in schedule.programs),
     )
 
 
