@@ -8,11 +8,11 @@ import numpy as np
 
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.schedule import Schedule
-from mpitrain.collectives.steps import LEFT, Chunks, Combine, Copy, Move, Reduce, Space
+from mpitrain.collectives.steps import LEFT, OUTPUT, Chunks, Combine, Copy, Move, Reduce, Space
 from mpitrain.engines.binding import schedule_of
 from mpitrain.engines.call import Call
 from mpitrain.engines.chunks import ChunkLengths
-from mpitrain.engines.executor.rows import COMBINE, COPY, LINE, MIX, SCALE, Memory
+from mpitrain.engines.executor.rows import COMBINE, COPY, DIVIDE, LINE, MIX, SCALE, Memory
 from mpitrain.engines.reductions import Op
 
 
@@ -81,6 +81,14 @@ def result_of(schedule: Schedule, rank: int) -> range:
         return schedule.block(rank)
     nothing = {"reduce": not is_root, "gather": not is_root, "bcast": is_root, "exscan": rank == 0}
     return range(0 if nothing.get(collective) else schedule.chunks)
+
+
+def division_of(shape: Shape, owner: int) -> Iterator[Instruction]:
+    """Yield the instructions that turn a sum into a mean, if any. `owner` stands for this rank in their places."""
+    if shape.divisor:
+        for number in result_of(schedule_of(shape.algorithm, shape.size, shape.lengths.root), shape.rank):
+            place = Place(owner, Memory.OUTPUT, number)
+            yield Instruction(DIVIDE, 0, 0, ((shape.rank, OUTPUT, number),), place, place, None, shape.divisor)
 
 
 def instruction_of(

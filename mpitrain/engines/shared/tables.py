@@ -12,11 +12,18 @@ from mpitrain.base.process.garbage_collection import collector_paused
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.steps import INPUT, OUTPUT, SCRATCH, Space
 from mpitrain.engines.binding import schedule_of
-from mpitrain.engines.executor.instructions import Instruction, Place, Shape, instruction_of, pairs_of, result_of
+from mpitrain.engines.executor.instructions import (
+    Instruction,
+    Place,
+    Shape,
+    division_of,
+    instruction_of,
+    pairs_of,
+    result_of,
+)
 from mpitrain.engines.executor.rows import (
     COMBINE,
     COPY,
-    DIVIDE,
     LEAVE,
     LINE,
     LOOP,
@@ -181,8 +188,8 @@ class _Builder:
 
     def in_segments(self, listing: Listing) -> Table:
         """Return a table that runs the whole listing once for each segment."""
-        instructions = [*(each for each in listing.instructions if each.does != LOOP), *self._division()]
-        rows = [*self._rows(instructions)]
+        instructions = [each for each in listing.instructions if each.does != LOOP]
+        rows = self._rows([*instructions, *division_of(self._shape, self._shape.rank)])
         if self._cells and not self._in_slot:
             rows.insert(0, Row(RESERVE))
         if self.longest > self._step:
@@ -193,7 +200,7 @@ class _Builder:
         """Return a table that synchronises once; between two flags its rows go through the data tile by tile."""
         rows: list[Row] = []
         actions: list[Instruction] = []
-        for instruction in (*instructions, *self._division(), Instruction(LOOP)):
+        for instruction in (*instructions, *division_of(self._shape, self._shape.rank), Instruction(LOOP)):
             if instruction.does >= COPY:
                 actions.append(instruction)
                 continue
@@ -204,13 +211,6 @@ class _Builder:
             rows += self._rows([instruction] if instruction.does != LOOP else [])
             actions = []
         return self._table(rows, 0)
-
-    def _division(self) -> Iterator[Instruction]:
-        shape = self._shape
-        for number in result_of(schedule_of(shape.algorithm, shape.size, shape.lengths.root), shape.rank):
-            if shape.divisor:
-                place = Place(shape.rank, Memory.OUTPUT, number)
-                yield Instruction(DIVIDE, 0, 0, ((shape.rank, OUTPUT, number),), place, place, None, shape.divisor)
 
     def _rows(self, instructions: Sequence[Instruction]) -> list[Row]:
         """Return their rows. A copy of what was just combined is fused with that.

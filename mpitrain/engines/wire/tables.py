@@ -19,15 +19,13 @@ from mpitrain.base.process.garbage_collection import collector_paused
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import CATALOGUE
 from mpitrain.collectives.steps import INPUT, OUTPUT, Space
-from mpitrain.engines.binding import schedule_of
 from mpitrain.engines.executor.channel import BUFFERS
-from mpitrain.engines.executor.instructions import Instruction, Place, Shape, result_of
+from mpitrain.engines.executor.instructions import Instruction, Place, Shape, division_of
 from mpitrain.engines.executor.rows import (
     AFTER,
     AWAIT,
     COMBINE,
     COPY,
-    DIVIDE,
     LINE,
     LOOP,
     POST,
@@ -271,7 +269,7 @@ class _Builder:
         self._rows = [Row(RESERVE)] if node else []
         for step, (sends, receives) in zip(lowered.steps, parcels, strict=True):
             self._add_step(step, sends, receives, heard)
-        self._add_instructions(self._division(), {})
+        self._add_instructions(division_of(shape, OWN), {})
         rows = [*greetings, *self._rows, Row(LOOP, value=self._longest)]
         strands = min(self._link.strands, -(-self._longest // self._step) or 1)
         table = Table(rows, self._step, 0, 0, rounded(self._staged, LINE), self._shifts, strands, len(greetings))
@@ -380,13 +378,6 @@ class _Builder:
             self._rows[-1] = last._replace(also=row.target)
         else:
             self._rows.append(row)
-
-    def _division(self) -> Iterator[Instruction]:
-        shape = self._shape
-        schedule = schedule_of(shape.algorithm, shape.size, shape.lengths.root)
-        for number in result_of(schedule, shape.rank) if shape.divisor else ():
-            place = Place(OWN, Memory.OUTPUT, number)
-            yield Instruction(DIVIDE, 0, 0, ((shape.rank, OUTPUT, number),), place, place, None, shape.divisor)
 
     def _nbytes(self, rank: int, space: Space, number: int) -> int:
         cuts = self._cuts(rank, space)
