@@ -22,8 +22,7 @@ class Mailbox:
 
     def __init__(self, comm: MPI.Intracomm):
         self._comm, self._lock = comm, threading.Lock()
-        self._sent: list[MPI.Request] = []
-        self._receivers: list[int] = []  # of these requests
+        self._sent: list[tuple[int, MPI.Request]] = []  # with their receivers
         self._unread: set[int] = set()
         self._arriving: list[tuple[int, MPI.Request, bytearray]] = []
         self._silence: MPI.Request | None = None
@@ -32,8 +31,7 @@ class Mailbox:
         """Start to send an object."""
         data = zlib.compress(pickle.dumps(content), 1)
         with self._lock:
-            self._sent.append(self._comm.Issend([data, MPI.BYTE], peer, TAG))
-            self._receivers.append(peer)
+            self._sent.append((peer, self._comm.Issend([data, MPI.BYTE], peer, TAG)))
             self._unread.add(peer)
 
     def has_unread(self, peer: int) -> bool:
@@ -56,10 +54,8 @@ class Mailbox:
                     unfinished.append((peer, request, data))
             self._arriving = unfinished
             if self._sent:
-                left = [at for at, request in enumerate(self._sent) if not request.Test()]
-                self._sent = [self._sent[at] for at in left]
-                self._receivers = [self._receivers[at] for at in left]
-                self._unread = set(self._receivers)
+                self._sent = [(peer, request) for peer, request in self._sent if not request.Test()]
+                self._unread = {peer for peer, _ in self._sent}
             return arrived
 
     def fall_silent(self) -> bool:
