@@ -60,9 +60,6 @@ class MPITransport(Mailbox):
     def request_of(self, handle: int) -> MPI.Request:
         return MPI.Request.fromhandle(handle)
 
-    def error_of(self, code: int) -> Exception:
-        return MPI.Exception(code)
-
     def abandon(self, memory: list[object]) -> None:
         self._has_stray_messages = True
         _ABANDONED.extend(memory)

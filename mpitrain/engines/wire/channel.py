@@ -181,7 +181,7 @@ class WireChannel(DrivenChannel):
             self._given_up += run.input, run.output
             self._stop(gave_up=False)
         elif status != DONE:
-            raise self._ends.transport.error_of(state.error)
+            raise self._ends.transport.failure(state.error)
         return True
 
     def _staging(self, table: Table, rank: int) -> np.ndarray:

@@ -30,7 +30,7 @@ class Transport(Protocol):
 
     `functions` are for compiled code: the addresses of MPI_Isend, MPI_Irecv, MPI_Test and MPI_Iprobe, and the handles
     of the communicator and of MPI_BYTE. They are None if they cannot be had. Tags go from 1 to `most_tag`. An error of
-    the class `failure` says that messages will never come.
+    the class `failure` says that messages will never come; the class takes a code of the library.
     """
 
     rank: int
@@ -47,9 +47,6 @@ class Transport(Protocol):
 
     def request_of(self, handle: int) -> Request:
         """Return the request that compiled code has got this handle for."""
-
-    def error_of(self, code: int) -> Exception:
-        """Return the exception for a code that the library has returned to compiled code."""
 
     def abandon(self, memory: list[object]) -> None:
         """Note that a call has stopped, so that some messages are never received. Keep `memory`, which they may use."""
