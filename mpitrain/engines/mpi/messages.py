@@ -31,16 +31,14 @@ class AdHocMessages(Messages):
     """The messages of a stage that runs once. Those of different lengths never meet: their tags differ, too."""
 
     def __init__(self, comm: MPI.Intracomm, stage: Stage, tag: int):
-        self.tag = tag
         self._calls = [
-            (call, as_bytes(array), peer, array.nbytes % LENGTHS)
+            (call, as_bytes(array), peer, tag ^ (array.nbytes % LENGTHS))
             for call, messages in ((comm.Irecv, stage.recv), (comm.Isend, stage.send))
             for peer, array in messages
         ]
 
     def post(self) -> Requests:
-        tag = self.tag
-        return [call(data, peer, tag ^ length) for call, data, peer, length in self._calls]
+        return [call(data, peer, tag) for call, data, peer, tag in self._calls]
 
 
 class OwnedRequest(MPI.Prequest):
