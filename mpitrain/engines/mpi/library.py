@@ -51,20 +51,17 @@ class LibraryRoutine:
             self._blocking = lambda given: messenger.wait(_listed(start(given)))
         self._plain, self.finish = method.shown is None, finish(call)
 
-    def make(self, given: Any, array: np.ndarray) -> Any:
-        """One of them, whose result lies in `array`; it leaves no record."""
-        if self._progress.under_way and self._blocks:
-            with self._progress.works.blocked():
-                self._blocking(given)
-        else:
-            self._blocking(given)
-        return array if self.finish is None else self.finish(array)
-
     def make_recorded(self, given: Any, array: np.ndarray) -> Any:
+        """Make and record one call, whose result is stored in `array`."""
         progress, noted = self._progress, self._note.begin()
         begun = progress.now() if progress.observers else None
         try:
-            result = self.make(given, array)
+            if progress.under_way and self._blocks:
+                with progress.works.blocked():
+                    self._blocking(given)
+            else:
+                self._blocking(given)
+            result = array if self.finish is None else self.finish(array)
         finally:
             self._note.end(noted)
         if begun is not None:
