@@ -329,7 +329,7 @@ class ScheduledWorld(World):
 
     def _engine_for(self, algorithm: Algorithm | Opaque, engine: str) -> str:
         """Where an algorithm runs that was asked for by name."""
-        return self.engine if engine == "auto" else engine
+        return self.engine
 
     def _library_can(self, call: Call) -> bool:
         """Whether the MPI library, if there is one, can do this call too."""
@@ -337,8 +337,8 @@ class ScheduledWorld(World):
 
     def _tag(self, called: Signature | None, kept: bool) -> Any:
         """The tag of a call's messages, which holds what must be alike on all ranks, so that calls that differ never
-        meet; that of a plan, which is kept, belongs to it alone."""
-        raise NotImplementedError
+        meet; that of a plan, which is kept, belongs to it alone. A world of one rank needs none, nor does a stream."""
+        return 0
 
     def _opaque(self, call: Call, operation: Operation, why: str) -> EnginePlan:
         """The plan of an algorithm that is not ours."""

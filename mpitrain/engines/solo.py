@@ -5,12 +5,12 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.collectives.algorithm import Algorithm, Opaque
 from mpitrain.engines.buffers import flat
 from mpitrain.engines.call import Call
 from mpitrain.engines.execute import NoMessages, StagedPlan
 from mpitrain.engines.progress import Progress, Works
 from mpitrain.engines.scheduled_world import ScheduledWorld
-from mpitrain.engines.watch.signature import Signature
 from mpitrain.engines.window_checks import check_access, check_number, operation
 from mpitrain.errors import Deadlock, ScheduleError
 from mpitrain.tuning import Choice, JobShape, Tuning, choose
@@ -162,8 +162,8 @@ class SoloWorld(ScheduledWorld):
         choice = choose(collective, nbytes, self.tuning, engines=("mpi",), **call | {"library": False, "once": False})
         return choice._replace(engine=self.engine, runner_up="none")
 
-    def _tag(self, called: Signature | None, kept: bool) -> int:
-        return 0
+    def _engine_for(self, algorithm: Algorithm | Opaque, engine: str) -> str:
+        return self.engine if engine == "auto" else engine
 
     def _opaque(self, call: Call, operation: Operation, why: str) -> StagedPlan:
         raise ScheduleError(f"the MPI library cannot run {call.collective} in a process without MPI: use engine mpi")

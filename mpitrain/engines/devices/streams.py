@@ -11,14 +11,13 @@ from typing import Any
 
 from mpitrain.analysis.price.quick import Links
 from mpitrain.base.array import Array
-from mpitrain.collectives.algorithm import Algorithm, Opaque
+from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.engines.call import Call
 from mpitrain.engines.execute import BoundStep, NoMessages
 from mpitrain.engines.plan import EnginePlan, EngineWork
 from mpitrain.engines.progress import LAYERS, Progress
 from mpitrain.engines.reductions import OPS, Action, Arithmetic, Op
 from mpitrain.engines.scheduled_world import ScheduledWorld
-from mpitrain.engines.watch.signature import Signature
 from mpitrain.errors import CollectiveFailed, ScheduleError
 from mpitrain.interconnect.topology import Wire
 from mpitrain.ops import reduce
@@ -293,12 +292,6 @@ class StreamWorld(ScheduledWorld):
     def _choose(self, collective: str, nbytes: int, engine: str = "auto", **call: bool) -> Choice:
         choice = self._cheapest(collective, nbytes, LINKS, **call)
         return choice._replace(runner_up=choice.runner_up.replace("mpi ", f"{self.engine} "))
-
-    def _engine_for(self, algorithm: Algorithm | Opaque, engine: str) -> str:
-        return self.engine
-
-    def _tag(self, called: Signature | None, kept: bool) -> int:
-        return 0  # in a stream, what is sent first arrives first
 
     def _plan(self, call: Call, algorithm: Algorithm, operation: Operation, choice: Choice, kept: bool) -> DevicePlan:
         with self.queue.stream:  # whose memory the scratch is then, and remains

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import numpy as np
 
 from mpitrain.base.array import namespace
-from mpitrain.collectives.algorithm import Algorithm, Opaque
+from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.steps import Step
 from mpitrain.engines.binding import Stage, pack, schedule_of
 from mpitrain.engines.buffers import address, flat
@@ -262,9 +262,6 @@ class VirtualWorld(ScheduledWorld):
     def _tag(self, called: Signature | None, kept: bool) -> tuple[int, int]:
         assert called is not None
         return next(self._plan_tags if kept else self._call_tags), called.number
-
-    def _engine_for(self, algorithm: Algorithm | Opaque, engine: str) -> str:
-        return ENGINE
 
     def _opaque(self, call: Call, operation: Operation, why: str) -> EnginePlan:
         raise ScheduleError(
