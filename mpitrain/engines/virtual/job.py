@@ -11,7 +11,7 @@ from greenlet import GreenletExit
 
 from mpitrain.analysis.price.quick import Links
 from mpitrain.analysis.price.routed import routes_between, sides_of
-from mpitrain.engines.placement import Placement
+from mpitrain.engines.placement import Placement, placement
 from mpitrain.engines.virtual.fabric import Fabric
 from mpitrain.engines.virtual.kernel import Kernel, RankCrashed
 from mpitrain.engines.virtual.rank import Rank
@@ -30,27 +30,19 @@ class Group:
 
     def __init__(self, network: Network, members: Sequence[int], context: int):
         self.members, self.context = members, context
-        nodes = [network.node(member) for member in members]
-        numbers = {node: number for number, node in enumerate(dict.fromkeys(nodes))}
-        self.nodes = tuple(numbers[node] for node in nodes)
-        self.several_nodes = len(numbers) > 1
-        sizes = Counter(self.nodes)
-        together = all(a <= b for a, b in zip(self.nodes, self.nodes[1:], strict=False))
-        self._sizes = tuple(sizes[node] for node in range(len(numbers))) if together else None
+        first = placement([network.node(member) for member in members], 0)
+        sizes = Counter(first.nodes)
         place = JobShape(
-            f"virtual, {network.name or network.topology}", len(members), len(numbers), max(sizes.values()), False
+            f"virtual, {network.name or network.topology}", len(members), len(sizes), max(sizes.values()), False
         )
-        self.tuning = Tuning(place, node_sizes=self._sizes)
+        self.tuning = Tuning(place, node_sizes=first.node_sizes)
         self.links = _links(network, members)
         self.sides = sides_of(network, members)
         before: defaultdict[int, int] = defaultdict(int)
-        self._placements = []
-        for node in self.nodes:
-            self._placements.append(Placement(node, before[node], sizes[node], self._sizes, self.nodes))
+        self.placements: list[Placement] = []  # by rank
+        for node in first.nodes:
+            self.placements.append(Placement(node, before[node], sizes[node], first.node_sizes, first.nodes))
             before[node] += 1
-
-    def placement(self, rank: int) -> Placement:
-        return self._placements[rank]
 
 
 def _links(network: Network, members: Sequence[int]) -> Links:

@@ -68,10 +68,10 @@ class VirtualWorld(ScheduledWorld):
         self.messenger: VirtualMessenger
         super().__init__(VirtualMessenger(self._rank, job.fabric, group.members, group.context, progress))
         self.rank, self.size = rank, len(group.members)
-        self.node, self.node_rank, self.node_size, self.node_sizes, _ = group.placement(rank)
+        self.node, self.node_rank, self.node_size, self.node_sizes, _ = group.placements[rank]
         self.tuning, self.sides = group.tuning, group.sides
         progress.tally.name = (VIRTUAL, group.context)
-        progress.mode = mode_of(environ, group.several_nodes, threads=True)
+        progress.mode = mode_of(environ, self.node_size < self.size, threads=True)
         self._call_tags, self._plan_tags, self._parts = count(), count(-1, -1), count()
         self._sums: dict[tuple[int, int], RunningSums] = {}  # by the address and the bytes of their arrays
         if job.activities is not None:
