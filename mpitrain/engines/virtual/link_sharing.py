@@ -7,6 +7,7 @@ others go on growing. Nobody can have more without taking it from somebody who h
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from math import inf, prod
 from typing import Any
 
@@ -40,17 +41,17 @@ def fair_rates(flows: Sequence[tuple[Number, Sequence[Link]]], widths: Mapping[L
     return rates
 
 
+@dataclass(slots=True, eq=False)
 class Flow:
     """Bytes on their way: `left` of them at time `since`, at `rate` bytes a second from then on."""
 
-    __slots__ = ("done", "left", "limit", "links", "rate", "since", "turn")
-
-    def __init__(self, nbytes: int, limit: Number, links: Sequence[Link], done: Callable[[], Any]):
-        self.left: Number = nbytes
-        self.limit, self.links, self.done = limit, links, done
-        self.rate: Number = 0
-        self.since: Number = 0
-        self.turn = 0  # how often its rate has changed
+    left: Number
+    limit: Number
+    links: Sequence[Link]
+    done: Callable[[], Any]
+    rate: Number = 0
+    since: Number = 0
+    turn: int = 0  # how often its rate has changed
 
 
 class Sharing:

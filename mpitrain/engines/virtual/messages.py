@@ -54,7 +54,7 @@ class VirtualMessenger:
             if self.progress.works.all_busy:
                 self.wait_for(requests)
             else:
-                self.wait_moving(requests)
+                self.rank.until(lambda: self.test(requests), lambda: requests)
 
     def wait_for(self, requests: Requests) -> None:
         """While nothing else of this rank's need move."""
@@ -73,10 +73,6 @@ class VirtualMessenger:
                 request.task = None
             self.rank.waited(begun, requests)
         self._raise_error(requests)
-
-    def wait_moving(self, requests: Requests) -> None:
-        """While the works under way move on."""
-        self.rank.until(lambda: self.test(requests), lambda: requests)
 
     def pause(self) -> None:
         raise AssertionError("data between virtual ranks go in one strand")

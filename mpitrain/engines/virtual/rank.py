@@ -1,7 +1,7 @@
 """One rank of a virtual world: how fast it is, and its tasks."""
 
 from collections.abc import Callable, Sequence
-from math import inf
+from math import inf, prod
 from random import Random
 from typing import Any
 
@@ -98,10 +98,7 @@ class Rank:
         self.written = 0  # how often others have written to its memory, in any window
         self.watchers: dict[Rank, None] = {}  # who looks at this one's
         mine = [slow for slow in network.stragglers if slow.ranks is None or number in slow.ranks]
-        fixed: Number = 1
-        for straggler in mine:
-            if straggler.kind == "fixed":
-                fixed = fixed * straggler.slowdown
+        fixed = prod(slow.slowdown for slow in mine if slow.kind == "fixed")
         self.pace = Pace(fixed, [
             bursts(Random(f"bursts {seed} {number} {at}"), slow.every, slow.lasting, slow.slowdown)
             for at, slow in enumerate(mine) if slow.kind == "bursts"

@@ -23,18 +23,17 @@ class VirtualWindow(Window):
         self, messenger: VirtualMessenger, name: Any, job: Job, memory: np.ndarray, barrier: Callable[[], None]
     ):
         self.local, self._barrier = memory, barrier
-        self._messenger, self._name, self._memories, self._ranks = messenger, name, job.windows, job.ranks
+        self._messenger, self._name, self._job = messenger, name, job
         self._number = count()
         self._pending: dict[int, list[Request]] = {}
-        self._memories[name, messenger.rank.number] = memory
-        self._duties = job.duties
+        self._job.windows[name, messenger.rank.number] = memory
 
     def _attend(self, duty: Callable[[], None]) -> None:
-        self._duties[self._name, self._messenger.rank.number] = duty
+        self._job.duties[self._name, self._messenger.rank.number] = duty
 
     def _note_write(self, peer: int) -> None:
         """Let the peer do its duty, and wake those who watch its memory."""
-        if (duty := self._duties.get((self._name, self._messenger.members[peer]))) is not None:
+        if (duty := self._job.duties.get((self._name, self._messenger.members[peer]))) is not None:
             duty()
         self._rank(peer).note_write()
 
@@ -85,8 +84,8 @@ class VirtualWindow(Window):
         self.flush()
         self.local = np.empty(0, self.local.dtype)
         self._barrier()  # the others may still reach this rank's
-        self._memories.pop((self._name, self._messenger.rank.number), None)
-        self._duties.pop((self._name, self._messenger.rank.number), None)
+        self._job.windows.pop((self._name, self._messenger.rank.number), None)
+        self._job.duties.pop((self._name, self._messenger.rank.number), None)
 
     def _write(self, array: np.ndarray, peer: int, offset: int, how: Callable[[np.ndarray, np.ndarray], Any]) -> None:
         target = self._part(peer, offset, array)
@@ -100,7 +99,7 @@ class VirtualWindow(Window):
         self._pending.setdefault(peer, []).append(arriving)
 
     def _rank(self, peer: int) -> Rank:
-        return self._ranks[self._messenger.members[peer]]
+        return self._job.ranks[self._messenger.members[peer]]
 
     def _message(self, peer: int, array: np.ndarray) -> Request:
         """A message that the target's port receives by itself; its arrival there."""
@@ -116,4 +115,4 @@ class VirtualWindow(Window):
 
     def _part(self, peer: int, offset: int, array: np.ndarray) -> np.ndarray:
         offset = check_access(len(self._messenger.members), self.local.size, self.local.dtype, peer, offset, array)
-        return self._memories[self._name, self._messenger.members[peer]][offset : offset + array.size]
+        return self._job.windows[self._name, self._messenger.members[peer]][offset : offset + array.size]
