@@ -42,6 +42,7 @@ class Call:
         if collective not in KINDS:
             raise ScheduleError(f"no collective {collective!r}: expected one of {', '.join(KINDS)}")
         self.kind = KINDS[collective]
+        self.reduces = self.kind.reduces
         if self.kind.rooted and not 0 <= root < size:
             raise ValueError(f"{collective}: root {root}: expected a rank below {size}")
         found = buffers_of(collective, rank, size, root, buffer, counts, received, received_counts)
@@ -55,10 +56,6 @@ class Call:
         self.called: Signature | None = None  # what the ranks compare
         self.own_counts = False  # whether this rank knows no counts but its own
         self.known: Sequence[tuple[Sequence[int], Sequence[int]]] | None = None
-
-    @property
-    def reduces(self) -> bool:
-        return self.kind.reduces
 
     def layout(self, chunks: int) -> ChunkLengths:
         """How long the chunks are, if the data are cut into so many (by blocks: a multiple of the ranks).

@@ -271,12 +271,11 @@ for name in CACHED:
 Communicator.Alltoallw = announced("Alltoallw")  # type: ignore[method-assign]
 for name in NEIGHBOURS:
     setattr(Topology, name, announced(name, MPI.Topocomm))
-for name in CONSTRUCTORS:
-    for ours in (Communicator, Intercommunicator):
+for ours in (Communicator, Intercommunicator):
+    for name in CONSTRUCTORS:
         if hasattr(ours, name):
             setattr(ours, name, _constructor(getattr(ours, name)))
-for name in ("Idup", "Idup_with_info"):
-    for ours in (Communicator, Intercommunicator):
+    for name in ("Idup", "Idup_with_info"):
         setattr(ours, name, _nonblocking_constructor(getattr(ours, name)))
 Cartesian.Sub = _constructor(MPI.Cartcomm.Sub)  # type: ignore[method-assign]
 if OVERRUNS:

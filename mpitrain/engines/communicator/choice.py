@@ -1,6 +1,7 @@
 """Which algorithm each collective of a communicator runs, and why; in words for people who ask."""
 
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from functools import cache, lru_cache
 from typing import NamedTuple
 
@@ -64,11 +65,9 @@ def _is_gossip(asked: Algorithms) -> bool:
 def _all_that_have(name: str) -> dict[str, AlgorithmLike]:
     found: dict[str, AlgorithmLike] = {}
     for collective in COLLECTIVES:
-        try:
+        with suppress(ScheduleError):
             find(collective, name)
-        except ScheduleError:
-            continue
-        found[collective] = name
+            found[collective] = name
     if not found:
         raise ScheduleError(
             f"no algorithm {name!r} for any collective: expected auto, or a name that `mpitrain prove` lists"

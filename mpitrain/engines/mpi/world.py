@@ -168,8 +168,9 @@ class MPIWorld(ScheduledWorld):
                 return shared_engine(self._talk, self.progress, self.crowded)
             except OSError as error:
                 why = f"{error}: are the ranks in separate containers?"
-                if asked != SHARED and self.rank == 0:
-                    _say_once(f"mpitrain: the ranks cannot share memory, so they send messages, which is slower: {why}")
+                if asked != SHARED and self.rank == 0 and not _SAID:
+                    _SAID.add(why)
+                    say(f"mpitrain: the ranks cannot share memory, so they send messages, which is slower: {why}")
         else:
             why = f"the {self.size} ranks are on several nodes"
         if asked == SHARED:
@@ -437,13 +438,7 @@ _OUT_OF_STEP: list[Engine] = []
 """The engines of worlds that were closed with their ranks in different calls. Others may still read their memory."""
 
 _SAID: set[str] = set()
-
-
-def _say_once(text: str) -> None:
-    """Print a line on stderr, unless an earlier world of this process has printed one."""
-    if not _SAID:
-        say(text)
-    _SAID.add(text)
+"""Why ranks could not share memory, once a world of this process has printed it."""
 
 
 def check_launcher() -> None:

@@ -62,8 +62,7 @@ def file_in_memory() -> int:
     if (folder := backing_folder()) is not None:
         with TemporaryFile(dir=folder) as file:
             return os.dup(file.fileno())
-    create = ctypes.CDLL(None, use_errno=True).memfd_create
-    descriptor = int(create(b"mpitrain", 1))  # closed in the programs that this process starts
+    descriptor = int(_LIBC.memfd_create(b"mpitrain", 1))  # closed in the programs that this process starts
     if descriptor < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     return descriptor

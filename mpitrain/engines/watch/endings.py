@@ -308,11 +308,9 @@ def end_with_launcher() -> None:
 
 
 def _follow(stat: int) -> None:
-    try:
+    with suppress(ProcessLookupError):
         while os.pread(stat, 1000, 0).rpartition(b") ")[2][:1] != b"Z":  # a zombie has ended
             time.sleep(LOOK)
-    except ProcessLookupError:
-        pass
     unlink_startup_segments(size=1)  # no other process will look for them any more
     if signal.SIGTERM in _listeners:  # a training, which may be saving itself for a host that shuts down
         time.sleep(SAVING)
