@@ -215,7 +215,6 @@ class BaseTrainer(FixedArguments, ABC):
         self.seed = main.seed
         self.precision = main.precision
         self.mesh = main.mesh
-        self.together = main.together
         self.device = main.device
         self.passes = main.passes
         self.replica = main.replica
@@ -226,10 +225,8 @@ class BaseTrainer(FixedArguments, ABC):
         self.samples = main.samples
         self.shown = main.shown
         self.form = main.form
-        self.scaling = main.scaling
         self.task = main.task
         self.batches = main.batches
-        self.positions = main.positions
         self.global_batch = main.global_batch
         self.steps_an_epoch = main.steps_an_epoch
         self.frozen = frozenset(
@@ -326,10 +323,6 @@ class BaseTrainer(FixedArguments, ABC):
     def flops(self) -> float:
         """The operations that this rank has done in its steps."""
         return self.passes.flops
-
-    @flops.setter
-    def flops(self, count: float) -> None:
-        self.passes.flops = count
 
     @property
     def slowdown(self) -> float:

@@ -67,7 +67,6 @@ class BoundLearner(LearnerState):
         self.split_at_start = self.split_at_start or parts.split
         self.passes = parts.passes
         self.positions = parts.positions
-        self.together = parts.passes.together
         self.given = given._replace(samples=None, initial=None)
         self.rate = given.lr
         self.passes.clock.slowdown = float(given.slowdown)
