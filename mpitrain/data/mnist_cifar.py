@@ -84,14 +84,20 @@ def described_images(request: Request, images: Images) -> Labelled:
     return assemble(request, Found(schema, parts))
 
 
-def read_idx_folder(request: Request) -> Labelled:
-    """Read a folder of IDX files."""
-    return described_images(request, read_images(request.name, request.path))
+def read_idx_folder(request: Request, classes: int | None = None, sides: tuple[int, int] | None = None) -> Labelled:
+    """Read a folder of IDX files, `train` to train on and `t10k` held out.
+
+    Where `classes` or `sides` are not given, they are whatever the training files have.
+    """
+    images, labels = read_part(request.path, "train", classes, sides)
+    classes = classes or int(labels.max()) + 1
+    held_out = read_part(request.path, "t10k", classes, images.shape[1:3])
+    return described_images(request, Images(request.name, classes, images, labels, *held_out))
 
 
 def read_mnist(request: Request) -> Labelled:
     """Read a folder of IDX files that have MNIST's size and classes."""
-    return described_images(request, read_images(request.name, request.path, 10, (28, 28)))
+    return read_idx_folder(request, 10, (28, 28))
 
 
 def read_fashion(request: Request) -> Labelled:
@@ -102,29 +108,10 @@ def read_fashion(request: Request) -> Labelled:
     return described_images(request, Images("fashion", 10, images[train], labels[train], images[test], labels[test]))
 
 
-def read_images(name: str, folder: Path, classes: int | None = None, sides: tuple[int, int] | None = None) -> Images:
-    """The images in a folder of IDX files, `train` to train on and `t10k` held out.
-
-    Where `classes` or `sides` are not given, they are whatever the training files have.
-    """
-    train = read_part(folder, "train", classes, sides)
-    classes = classes or int(train.labels.max()) + 1
-    test = read_part(folder, "t10k", classes, train.images.shape[1:])
-    colour = np.newaxis
-    return Images(name, classes, train.images[..., colour], train.labels, test.images[..., colour], test.labels)
-
-
-class LabelledImages(NamedTuple):
-    """Images (n, height, width) uint8 and labels (n,) int64."""
-
-    images: np.ndarray
-    labels: np.ndarray
-
-
 def read_part(
-    folder: Path, prefix: str, classes: int | None = None, sides: tuple[int, ...] | None = None
-) -> LabelledImages:
-    """The images and labels of `train` or `t10k` in a folder.
+    folder: Path, prefix: str, classes: int | None, sides: tuple[int, ...] | None
+) -> tuple[np.ndarray, np.ndarray]:
+    """Return the images (n, height, width, 1) uint8 and the labels (n,) int64 of `train` or `t10k` in a folder.
 
     If given, labels must be less than `classes` and images of height and width `sides`. Raises UsageError, naming the
     file and what is wrong with it.
@@ -144,7 +131,7 @@ def read_part(
     if sides is not None and images.shape[1:] != sides:
         raise UsageError(f"{images_path}: images of {sides_of(images.shape[1:])} pixels, expected {sides_of(sides)}")
     _check_labels(labels_path, labels, classes)
-    return LabelledImages(images, labels.astype(np.int64))
+    return images[..., np.newaxis], labels.astype(np.int64)
 
 
 def find(folder: Path, prefix: str, content: str, dimensions: int) -> Path:
@@ -182,26 +169,17 @@ VERSIONS = {
 }
 
 
-def read_cifar10(request: Request) -> Labelled:
-    """Read the binary version of CIFAR-10."""
-    return described_images(request, read_cifar("cifar10", request.path))
-
-
-def read_cifar100(request: Request) -> Labelled:
-    """Read the binary version of CIFAR-100."""
-    return described_images(request, read_cifar("cifar100", request.path))
-
-
-def read_cifar(name: str, folder: Path) -> Images:
-    """The data set in a folder of its .bin files. UsageError, naming the file, for what is not whole records."""
-    check_folder(folder, f"{name}'s .bin files")
-    version = VERSIONS[name]
-    train = [_records(folder / file, version) for file in version.train]
-    test = _records(folder / version.test, version)
-    return Images(
-        name, version.classes, Joined([_images(part) for part in train]),
+def read_cifar(request: Request) -> Labelled:
+    """Read a folder of the .bin files of CIFAR-10 or CIFAR-100. Raise `UsageError` for what is not whole records."""
+    check_folder(request.path, f"{request.reader}'s .bin files")
+    version = VERSIONS[request.reader]
+    train = [_records(request.path / file, version) for file in version.train]
+    test = _records(request.path / version.test, version)
+    images = Images(
+        request.reader, version.classes, Joined([_images(part) for part in train]),
         np.concatenate([_labels(part) for part in train]), _images(test), _labels(test),
     )  # fmt: skip
+    return described_images(request, images)
 
 
 def _records(path: Path, version: Version) -> np.ndarray:
