@@ -282,12 +282,6 @@ class Images(Labelled):
     axes: ClassVar[tuple[str, ...]] = ("height", "width", "colours")
     gaps: ClassVar[bool] = False
 
-    @property
-    def shape(self) -> tuple[int, int, int]:
-        """Return the height, width and colours of an image."""
-        _, height, width, colours = self.train_inputs.shape
-        return height, width, colours
-
     def __post_init__(self) -> None:
         super().__post_init__()
         sides = self._positions(self.train_targets)
@@ -352,12 +346,6 @@ class Series(Labelled):
     kind: ClassVar[SampleKind] = "series"
     axes: ClassVar[tuple[str, ...]] = ("length", "channels")
 
-    @property
-    def shape(self) -> tuple[int, int]:
-        """Return the length and the channels of a series."""
-        _, length, channels = self.train_inputs.shape
-        return length, channels
-
 
 @dataclass(frozen=True, eq=False)
 class Features(Series):
@@ -383,11 +371,6 @@ class Features(Series):
 
     kind: ClassVar[SampleKind] = "features"
     axes: ClassVar[tuple[str, ...]] = ("features",)
-
-    @property
-    def shape(self) -> tuple[int]:  # type: ignore[override]
-        """Return the number of features, as a tuple of one."""
-        return (self.train_inputs.shape[1],)
 
 
 @dataclass(frozen=True, eq=False)
