@@ -3,13 +3,13 @@
 import math
 import warnings
 from collections.abc import Mapping
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+from mpitrain.base.files import first_bytes
 from mpitrain.data.loading.chunked import Chunked, library_faults
 from mpitrain.data.loading.extras import library
 from mpitrain.data.loading.request import Request
@@ -38,9 +38,7 @@ class _Array:
 
 def is_netcdf3(path: Path) -> bool:
     """Return whether a path is a file in one of NetCDF's classic formats."""
-    with suppress(OSError), path.open("rb") as file:
-        return file.read(4) in NETCDF3
-    return False
+    return first_bytes(path).startswith(NETCDF3)
 
 
 def open_netcdf3(request: Request) -> Store:

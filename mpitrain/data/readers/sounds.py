@@ -15,7 +15,7 @@ from typing import Any, BinaryIO, NamedTuple
 
 import numpy as np
 
-from mpitrain.base.files import check_folder, parsing, unreadable
+from mpitrain.base.files import check_folder, first_bytes, parsing, unreadable
 from mpitrain.base.files.unpack_limit import Budget, check_room
 from mpitrain.data.loading.assemble import assemble
 from mpitrain.data.loading.cache import Draft
@@ -94,12 +94,8 @@ def read_sounds(request: Request) -> Labelled:
 
 
 def _is_wav(path: Path) -> bool:
-    try:
-        with path.open("rb") as file:
-            head = file.read(12)
-    except OSError:
-        return False
-    return head[:4] + head[8:] == b"RIFFWAVE"
+    head = first_bytes(path)
+    return head[:4] + head[8:12] == b"RIFFWAVE"
 
 
 def _common(request: Request, folder: ClassFolder, headers: np.ndarray) -> tuple[int, int, int]:

@@ -7,6 +7,7 @@ Texts are spelt in the letters of the model. A batch reads its sounds from their
 all, so that a model which hears padding gives the same on any number of ranks.
 """
 
+import os
 import re
 import unicodedata
 from collections import Counter
@@ -178,7 +179,7 @@ def read_transcripts(table: "Table", is_wanted: bool) -> Transcripts | None:
             name, text = record[own[0]], record[own[1]] if own[1:] else ""
             name = name.get("path") if isinstance(name, dict) else name
             paths = [source.path.parent / below / str(name).strip().replace("\\", "/") for below in BELOW]
-            if not (path := next((one for one in paths if name and _is_file(one)), None)):
+            if not (path := next((one for one in paths if name and os.path.isfile(one)), None)):
                 raise UsageError(
                     f"{source.path}: {place()}: no file {shortened(repr(name))}, expected the path of a sound in "
                     f"{own[0]}, from the table's folder"
@@ -188,13 +189,6 @@ def read_transcripts(table: "Table", is_wanted: bool) -> Transcripts | None:
 
     each = request.team.map("looking for the sounds", clips, range(len(table.files)))
     return _read(request, [Clip(*clip) for some in each for clip in some], columns)
-
-
-def _is_file(path: Path) -> bool:
-    try:
-        return path.is_file()
-    except OSError:  # a name that is too long
-        return False
 
 
 def read_speech(request: Request) -> Transcripts:
