@@ -278,9 +278,8 @@ def _copied(request: Request, found: Found, held_out: Rows, chunked: Chunked) ->
     """Return a copy of the held-out inputs of a chunked file: else each evaluation would read all chunks again."""
     row_bytes = math.prod(held_out.shape[1:]) * held_out.dtype.itemsize
     step = max(1, SMALL // row_bytes, chunked.rows)
-    copy = ("inputs", "copying the held-out samples", held_out, step)
     what = ["held out", found.identity, held_out.shape]
-    return request.prepared(what, lambda draft: draft.copy(*copy)).arrays["inputs"]
+    return request.copied(what, "inputs", "copying the held-out samples", held_out, step)
 
 
 def _measured(request: Request, found: Found, train: Part, held_out: Rows, bounds: np.ndarray | None) -> Schema:

@@ -5,11 +5,13 @@ from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any, Literal
 
+import numpy as np
+
 from mpitrain.data.editions import FIELD_RULES, Rules
 from mpitrain.data.loading.cache import Cache, Draft, Entry
 from mpitrain.data.loading.team import Team
 from mpitrain.data.samples.preprocessing import KINDS_TAKEN, Preprocessing, Takes
-from mpitrain.data.samples.protocols import SampleKind
+from mpitrain.data.samples.protocols import Rows, SampleKind
 from mpitrain.data.samples.report import Keys, Report
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.samples.table_keys import Roles
@@ -149,6 +151,10 @@ class Request:
         for note in notes:
             self.note(note)
         return entry._replace(about=about)
+
+    def copied(self, what: object, name: str, title: str, rows: Rows, step: int = 0, together: int = 1) -> np.ndarray:
+        """Return the copy of `rows` in the entry for `what`, which `Draft.copy` makes. Call it on the whole team."""
+        return self.prepared(what, lambda draft: draft.copy(name, title, rows, step, together)).arrays[name]
 
     def is_prepared(self, what: object) -> bool:
         """Return whether the cache has the entry for `what`. One member of the team may ask alone."""

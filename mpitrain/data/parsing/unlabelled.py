@@ -52,6 +52,5 @@ def _without(request: Request, target: str, rows: Rows, places: np.ndarray) -> R
     kept = Subset(rows, Chosen.at(len(rows), places), held_out=False)
     if (chunked := chunked_in(rows)) is None or rows.dtype.kind in "OT":
         return kept
-    copy = ("rows", "copying the samples that have a target", kept)
     identity = ["with targets", target, chunked.where, kept.shape, int(places.sum())]
-    return request.prepared(identity, lambda draft: draft.copy(*copy)).arrays["rows"]
+    return request.copied(identity, "rows", "copying the samples that have a target", kept)

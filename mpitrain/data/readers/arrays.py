@@ -375,8 +375,7 @@ def _fit_to_shuffle(request: Request, name: str, rows: Rows) -> Rows:
         return rows
     if math.prod(rows.shape) * rows.dtype.itemsize <= SMALL:
         return np.ascontiguousarray(rows[:])
-    copy = ("rows", f"copying {name}", rows, *chunk_sides(rows))
-    return request.prepared(["rows first", name], lambda draft: draft.copy(*copy)).arrays["rows"]
+    return request.copied(["rows first", name], "rows", f"copying {name}", rows, *chunk_sides(rows))
 
 
 def _joined(request: Request, arrays: dict[str, Rows], axes: int | None = None) -> Rows:
@@ -390,8 +389,7 @@ def _joined(request: Request, arrays: dict[str, Rows], axes: int | None = None) 
     stacked = Stacked(list(arrays.values()), axes)
     if request.dataset is not None:
         return stacked
-    copy = ("rows", "joining the arrays", stacked, *chunk_sides(rows))
-    return request.prepared(["joined", list(arrays)], lambda draft: draft.copy(*copy)).arrays["rows"]
+    return request.copied(["joined", list(arrays)], "rows", "joining the arrays", stacked, *chunk_sides(rows))
 
 
 def _with_axes(request: Request, name: str, base: str, rows: Rows, stacked: bool, kind: SampleKind) -> Rows:
@@ -634,8 +632,8 @@ def _kept(request: Request, name: str, rows: Converted, classes: Sequence[str] =
     if max(math.prod(rows.shape) * rows.dtype.itemsize, math.prod(rows.rows.shape)) <= SMALL:
         return rows[:]
     step = max(1, AT_ONCE // math.prod(rows.rows.shape[1:]))
-    copy = ("targets", f"reading {name}", rows, step, chunk_sides(rows)[1])
-    return request.prepared(["targets", name, classes, rows.shape], lambda draft: draft.copy(*copy)).arrays["targets"]
+    what = ["targets", name, classes, rows.shape]
+    return request.copied(what, "targets", f"reading {name}", rows, step, chunk_sides(rows)[1])
 
 
 def _class_names(labels: np.ndarray) -> tuple[list[str], np.ndarray]:

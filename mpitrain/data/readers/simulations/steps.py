@@ -158,7 +158,7 @@ def copied(request: Request, steps: Steps, kept: int) -> Rows:
         return replace(steps, kept=kept)
     at_once = min(steps.steps_in_chunk, max(1, KEPT * len(steps) // bytes_of(steps)))
     arrays = {number: array._replace(chunks=[at_once] * len(array.axes)) for number, array in steps.arrays.items()}
-    copy = ("steps", f"copying {steps.name}", replace(steps, arrays=arrays), at_once)
     layout = [(number, array.axes, array.turned) for number, array in sorted(arrays.items())]
     what = ["steps first", steps.name, list(steps.box), steps.shape, str(steps.dtype), layout]
-    return request.prepared([what, zlib.crc32(steps.places.tobytes())], lambda draft: draft.copy(*copy)).arrays["steps"]
+    identity = [what, zlib.crc32(steps.places.tobytes())]
+    return request.copied(identity, "steps", f"copying {steps.name}", replace(steps, arrays=arrays), at_once)
