@@ -31,7 +31,7 @@ from mpitrain.data.loading.holdout import (
 from mpitrain.data.loading.request import Request
 from mpitrain.data.samples.batch import IGNORED
 from mpitrain.data.samples.labelled import Features, Images, Labelled, Series, Sounds, Texts, Volumes, WholeTexts
-from mpitrain.data.samples.normalise import LOOKED_AT, Infinite, Statistics, missing_together, spread
+from mpitrain.data.samples.normalise import LOOKED_AT, Statistics, missing_together, spread
 from mpitrain.data.samples.preprocessing import LONGEST_TEXT, PROCESSOR, for_schema
 from mpitrain.data.samples.protocols import Converted, Joined, Picked, Rows, Stacked, bands
 from mpitrain.data.samples.report import ReadColumn
@@ -290,7 +290,7 @@ def _measured(request: Request, found: Found, train: Part, held_out: Rows, bound
         measured: dict[str, list[Any]] = {}
         if found.schema.kind != "texts" and found.schema.preprocessing is None:
             some = sampled(inputs, bounds) if request.rules.samples_statistics else inputs
-            statistics = _statistics(request, some)
+            statistics = Statistics.of(some, f"{request.path}: ")
             if request.rules.tames_constants:
                 is_quick = bounds is None and len(inputs.shape) == 2  # to look at all rows, of which one may be odd
                 trained, others = (inputs, held_out) if is_quick else (some, sampled(held_out, None))
@@ -304,7 +304,7 @@ def _measured(request: Request, found: Found, train: Part, held_out: Rows, bound
                 Statistics(mean, deviation).check_all(others, f"{request.path}, held out", found.channels)
             measured |= {"mean": mean.tolist(), "deviation": deviation.tolist(), "value_range": spread(some)}
         if not found.schema.classes and request.rules.scales_targets:
-            mean, deviation = _statistics(request, sampled(targets, None))
+            mean, deviation = Statistics.of(sampled(targets, None), f"{request.path}: ")
             measured |= {"target_mean": mean.tolist(), "target_deviation": deviation.tolist()}
         elif not found.schema.classes:
             measured |= {"target_mean": [0.0] * targets.shape[-1], "target_deviation": [1.0] * targets.shape[-1]}
@@ -323,13 +323,6 @@ def _measured(request: Request, found: Found, train: Part, held_out: Rows, bound
     )
     fields: dict[str, Any] = {name: tuple(values) for name, values in numbers.items()}
     return replace(found.schema, shape=tuple(inputs.shape[1:]), edition=request.rules.edition, **fields)
-
-
-def _statistics(request: Request, rows: Rows) -> Statistics:
-    try:
-        return Statistics.of(rows)
-    except Infinite as error:  # the reader of the rows names the file in its own errors
-        raise UsageError(f"{request.path}: {error}") from None
 
 
 def sampled(rows: Rows, bounds: np.ndarray | None) -> Rows:

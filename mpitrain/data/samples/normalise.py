@@ -44,10 +44,6 @@ SHORT_ROW = 64
 """Channels, below which a row is too short for NumPy's loops."""
 
 
-class Infinite(UsageError):
-    """The error that `Statistics.of` has met infinite numbers. Its text does not say in which file."""
-
-
 class Statistics(NamedTuple):
     """Mean and deviation of each channel, float64 (channels,); the deviation of a constant counts as 1."""
 
@@ -55,8 +51,9 @@ class Statistics(NamedTuple):
     deviation: np.ndarray
 
     @classmethod
-    def of(cls, rows: Rows) -> "Statistics":
-        return _of_bytes(rows) if rows.dtype == np.uint8 else _of_numbers(rows)
+    def of(cls, rows: Rows, prefix: str = "") -> "Statistics":
+        """Measure some rows. Raise `UsageError` for infinite numbers; its text begins with `prefix`, such as a path."""
+        return _of_bytes(rows) if rows.dtype == np.uint8 else _of_numbers(rows, prefix)
 
     def for_inputs(self, train: Rows, held_out: Rows | None = None) -> "Statistics":
         """Return the statistics with deviations that keep constant and nearly constant inputs small.
@@ -238,7 +235,7 @@ def _of_bytes(rows: Rows) -> Statistics:
     return Statistics(np.array(mean), _deviation(np.array(variance)))
 
 
-def _of_numbers(rows: Rows) -> Statistics:
+def _of_numbers(rows: Rows, prefix: str) -> Statistics:
     """Moments part by part. T. Chan, G. Golub, R. LeVeque: Updating Formulae and a Pairwise Algorithm, 1979."""
     channels = rows.shape[-1]
     count, mean, squares = np.zeros(channels), np.zeros(channels), np.zeros(channels)
@@ -246,7 +243,9 @@ def _of_numbers(rows: Rows) -> Statistics:
     for part in parts_of(rows):
         values = part.astype(np.float64)
         if np.isinf(values).any():
-            raise Infinite("the inputs to train on hold infinite numbers: expected finite ones, or NaN if missing")
+            raise UsageError(
+                f"{prefix}the inputs to train on hold infinite numbers: expected finite ones, or NaN if missing"
+            )
         there = ~np.isnan(values)
         more = there.sum(axis=0)
         own_mean = np.where(there, values, 0).sum(axis=0) / np.maximum(more, 1)

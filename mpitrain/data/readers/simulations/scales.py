@@ -9,11 +9,10 @@ import numpy as np
 
 from mpitrain.data.loading.request import Request
 from mpitrain.data.samples.forecast import Forecast
-from mpitrain.data.samples.normalise import LOOKED_AT, Infinite, Statistics, missing_together, parts_of
+from mpitrain.data.samples.normalise import LOOKED_AT, Statistics, missing_together, parts_of
 from mpitrain.data.samples.protocols import Picked, Rows, Stacked
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.samples.shuffle import epoch_order
-from mpitrain.errors import UsageError
 
 MEASURED = 1024  # steps, at most, from which the statistics come
 CHANGES_MEASURED = 128  # samples
@@ -32,10 +31,7 @@ def scales_of(
     """Return the mean and the deviation of each channel of each array (steps, *space, channels). Collective."""
 
     def measure(name: str) -> list[tuple[float, float]]:
-        try:
-            mean, deviation = found = Statistics.of(arrays[name])
-        except Infinite as error:
-            raise UsageError(f"{request.path}: {name}: {error}") from None
+        mean, deviation = found = Statistics.of(arrays[name], f"{request.path}: {name}: ")
         if request.rules.tames_constants and name not in targets:
             mean, deviation = found.for_inputs(arrays[name])
         return list(zip(mean.tolist(), deviation.tolist(), strict=True))
