@@ -33,7 +33,7 @@ from mpitrain.data.samples.batch import IGNORED
 from mpitrain.data.samples.labelled import Features, Images, Labelled, Series, Sounds, Texts, Volumes, WholeTexts
 from mpitrain.data.samples.normalise import LOOKED_AT, Statistics, missing_together, spread
 from mpitrain.data.samples.preprocessing import LONGEST_TEXT, PROCESSOR, for_schema
-from mpitrain.data.samples.protocols import Converted, Joined, Picked, Rows, Stacked, bands
+from mpitrain.data.samples.protocols import Converted, Joined, Picked, Rows, Stacked, bands, bytes_of, bytes_per_row
 from mpitrain.data.samples.report import ReadColumn
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.samples.shuffle import order_by_chunks
@@ -276,8 +276,7 @@ def _split(request: Request, found: Found, part: Part, counts: Sequence[int]) ->
 
 def _copied(request: Request, found: Found, held_out: Rows, chunked: Chunked) -> Rows:
     """Return a copy of the held-out inputs of a chunked file: else each evaluation would read all chunks again."""
-    row_bytes = math.prod(held_out.shape[1:]) * held_out.dtype.itemsize
-    step = max(1, SMALL // row_bytes, chunked.rows)
+    step = max(1, SMALL // bytes_per_row(held_out), chunked.rows)
     what = ["held out", found.identity, held_out.shape]
     return request.copied(what, "inputs", "copying the held-out samples", held_out, step)
 
@@ -314,7 +313,7 @@ def _measured(request: Request, found: Found, train: Part, held_out: Rows, bound
         return measured
 
     once = partial(request.once, measure, "measuring the samples")
-    cheap = not request.rules.samples_statistics or math.prod(inputs.shape) * inputs.dtype.itemsize <= SMALL
+    cheap = not request.rules.samples_statistics or bytes_of(inputs) <= SMALL
     cheap = cheap or found.schema.preprocessing is not None  # the inputs are not measured
     numbers = (
         once()
@@ -327,8 +326,7 @@ def _measured(request: Request, found: Found, train: Part, held_out: Rows, bound
 
 def sampled(rows: Rows, bounds: np.ndarray | None) -> Rows:
     """Return evenly spaced rows; of a chunked file, the rows of evenly spaced chunks."""
-    row_bytes = max(1, math.prod(rows.shape[1:]) * rows.dtype.itemsize)
-    most = max(1, min(len(rows), MEASURED, LOOKED_AT // row_bytes))
+    most = max(1, min(len(rows), MEASURED, LOOKED_AT // bytes_per_row(rows)))
     chosen = np.arange(most) * len(rows) // most
     if bounds is not None and most < len(rows):
         chunks = len(bounds) - 1

@@ -4,7 +4,6 @@ A rank keeps the chunks that it has read last; `shuffle.order_by_chunks` sees to
 needs next. `stores.py` opens the files.
 """
 
-import math
 import threading
 from collections import OrderedDict
 from collections.abc import Iterator, Sequence
@@ -14,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from mpitrain.base.process.children import fork_safe
-from mpitrain.data.samples.protocols import Converted, Indices, LazyRows, positions
+from mpitrain.data.samples.protocols import Converted, Indices, LazyRows, bytes_per_row, positions
 from mpitrain.errors import UsageError
 
 KEPT = 1 << 28
@@ -50,7 +49,7 @@ class Chunked(LazyRows):
         self.box = tuple(map(range, array.shape[1:]) if box is None else box)
         self.shape, self.dtype = (array.shape[0], *map(len, self.box)), np.dtype(array.dtype)
         stored = (array.chunks or (1,))[0]
-        row_bytes = max(1, math.prod(array.shape[1:]) * self.dtype.itemsize)
+        row_bytes = bytes_per_row(array)
         self.rows = stored * max(1, min(SMALLEST // row_bytes, len(self) // MOST_LANES, 32) // stored)
         self.lanes = min(MOST_LANES, KEPT // (2 * min(self.rows, len(self)) * row_bytes))
         self.reads = 0  # chunks so far

@@ -11,7 +11,7 @@ from mpitrain.data.loading.found import Found
 from mpitrain.data.loading.request import Request
 from mpitrain.data.samples.normalise import ROUNDING, Statistics, evenly_spaced, spread
 from mpitrain.data.samples.preprocessing import KINDS_TAKEN
-from mpitrain.data.samples.protocols import Converted, Joined, Rows, bands, window_of
+from mpitrain.data.samples.protocols import Converted, Joined, Rows, bands, bytes_per_row, window_of
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.tasks import DATA_TASKS
 from mpitrain.data.wording import counted, folded, listed
@@ -116,8 +116,7 @@ def compare_ranges(request: Request, schema: Schema, inputs: Rows, channels: Seq
     """Note the channels whose numbers are far from those of the training. Raise `UsageError` if they are `BEYOND`."""
     if len(parts := bands(inputs)) > 1:  # of a large field, a line from the middle of each band
         inputs = Joined([window_of(part, 1, range(part.shape[1] // 2, part.shape[1] // 2 + 1)) for part in parts])
-    row_bytes = max(1, math.prod(inputs.shape[1:]) * inputs.dtype.itemsize)
-    few = max(1, min(len(inputs), 1024, COMPARED // row_bytes))
+    few = max(1, min(len(inputs), 1024, COMPARED // bytes_per_row(inputs)))
     some = evenly_spaced(inputs, few)
     values = some.reshape(-1, some.shape[-1]).astype(np.float64)
     if np.isinf(values).any():

@@ -23,7 +23,7 @@ from mpitrain.data.loading.extras import library
 from mpitrain.data.loading.request import Request
 from mpitrain.data.parsing.cf_conventions import ATTRIBUTES, DEFAULT_FILLS, Coding, Convention, Described
 from mpitrain.data.parsing.packed_chunks import check_hdf5_chunks, check_zarr_chunks
-from mpitrain.data.samples.protocols import Converted, Rows
+from mpitrain.data.samples.protocols import Converted, Rows, bytes_of
 from mpitrain.data.wording import counted, listed
 from mpitrain.errors import UsageError
 
@@ -359,12 +359,12 @@ def check_arrays(path: Path, arrays: Mapping[str, Any], behind: int = 0) -> None
 
 def decoded(request: Request, name: str, rows: Rows, described: Described) -> Rows:
     """Return the rows with the values that their numbers stand for, and note what is in doubt."""
-    today, small = described.coding(), math.prod(rows.shape) * rows.dtype.itemsize <= SMALL
+    today = described.coding()
     coding = today if request.rules.decodes_as_xarray else described.coding_as_released()
     doubts = list(described.doubts()) if request.rules.decodes_as_xarray else []
 
     def look() -> None:
-        some = some_cells(rows, small)
+        some = some_cells(rows)
         for found, text, is_evident in doubts:
             if (np.isnan(found.decode(some)) & ~np.isnan(some) & ~_marked(today, found, some)).any():
                 if is_evident and request.rules.refuses_doubts:
@@ -376,7 +376,7 @@ def decoded(request: Request, name: str, rows: Rows, described: Described) -> Ro
                 f"_Unsigned; a new run with --data {request.path} decodes it as xarray and netCDF4 do"
             )
 
-    if (doubts or coding != today) and small:
+    if (doubts or coding != today) and bytes_of(rows) <= SMALL:
         request.once(look)
     elif doubts or coding != today:
         request.prepared(["doubts", name], lambda draft: request.once(look))
@@ -388,9 +388,9 @@ def _marked(coding: Coding, doubt: Coding, stored: np.ndarray) -> np.ndarray:
     return np.isin(stored.astype(coding.dtype), [mark for mark in coding.missing if mark not in doubt.missing])
 
 
-def some_cells(rows: Rows, all_of_them: bool) -> np.ndarray:
-    """Return all stored numbers; or those of the first, the middle and the last chunk, or a piece as large."""
-    if all_of_them:
+def some_cells(rows: Rows) -> np.ndarray:
+    """Return all stored numbers if they are few; else the first, the middle and the last chunk, or pieces as large."""
+    if bytes_of(rows) <= SMALL:
         return np.ravel(rows[:])
     if not isinstance(rows, Chunked):
         flat = np.ravel(rows[:], order="K")

@@ -3,11 +3,8 @@
 The unit does not depend on the array's own, so that new data may have another one than those of the run.
 """
 
-import math
-
 import numpy as np
 
-from mpitrain.data.loading.cache import SMALL
 from mpitrain.data.loading.request import Request
 from mpitrain.data.parsing.cf_conventions import NAT
 from mpitrain.data.parsing.stores import some_cells
@@ -34,8 +31,7 @@ def without_times(request: Request, name: str, rows: Rows) -> Rows:
     stored, decode = (rows.rows, rows.convert) if isinstance(rows, Converted) else (rows, np.asarray)
     if stored.dtype.name != "int64" or not decode(np.array([NAT]))[0] < 0:  # it is missing already, or unsigned
         return rows
-    small = math.prod(stored.shape) * stored.dtype.itemsize <= SMALL
-    if not request.once(lambda: bool((some_cells(stored, small) == NAT).any())):
+    if not request.once(lambda: bool((some_cells(stored) == NAT).any())):
         return rows
     how = "count as missing" if request.rules.decodes_as_xarray else "are read as numbers, as in earlier releases"
     request.note(f"{name}: cells with {NAT}, which is NumPy's NaT, {how}")

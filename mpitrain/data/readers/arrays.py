@@ -60,7 +60,17 @@ from mpitrain.data.readers.tables.cells import (
 from mpitrain.data.samples.batch import IGNORED
 from mpitrain.data.samples.field_keys import FieldAxes
 from mpitrain.data.samples.labelled import Labelled
-from mpitrain.data.samples.protocols import Converted, Picked, Rows, SampleKind, Stacked, bands, described, sides_of
+from mpitrain.data.samples.protocols import (
+    Converted,
+    Picked,
+    Rows,
+    SampleKind,
+    Stacked,
+    bands,
+    bytes_of,
+    described,
+    sides_of,
+)
 from mpitrain.data.samples.report import Grid
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.wording import counted, find_name, in_order_of, listed, resolved
@@ -373,7 +383,7 @@ def _fit_to_shuffle(request: Request, name: str, rows: Rows) -> Rows:
         slow = isinstance(rows, np.ndarray) and not rows.flags.c_contiguous
     if not slow:
         return rows
-    if math.prod(rows.shape) * rows.dtype.itemsize <= SMALL:
+    if bytes_of(rows) <= SMALL:
         return np.ascontiguousarray(rows[:])
     return request.copied(["rows first", name], "rows", f"copying {name}", rows, *chunk_sides(rows))
 
@@ -466,7 +476,7 @@ def _with_targets(
         if rows.shape[1:] != first.shape[1:]:
             raise UsageError(f"{request.path}: {name} of shape {rows.shape}, expected {(-1, *first.shape[1:])}")
     for name, rows in arrays.items():
-        if chunked_in(rows) is not None and math.prod(rows.shape) * rows.dtype.itemsize <= SMALL:
+        if chunked_in(rows) is not None and bytes_of(rows) <= SMALL:
             arrays[name] = rows[:]  # they are read several times
     view, shift = _values_last(request, base, first_name, first, parts[0].inputs.shape[1:-1])
     per_position = shift is not None
@@ -629,7 +639,7 @@ def _reads_fast(rows: Rows) -> bool:
 
 def _kept(request: Request, name: str, rows: Converted, classes: Sequence[str] = ()) -> Rows:
     """Return converted targets as an array: in memory if it is small, else in the cache."""
-    if max(math.prod(rows.shape) * rows.dtype.itemsize, math.prod(rows.rows.shape)) <= SMALL:
+    if max(bytes_of(rows), math.prod(rows.rows.shape)) <= SMALL:
         return rows[:]
     step = max(1, AT_ONCE // math.prod(rows.rows.shape[1:]))
     what = ["targets", name, classes, rows.shape]

@@ -16,7 +16,7 @@ import numpy as np
 
 from mpitrain.base.files.tensor_files import release_pages
 from mpitrain.base.memory import empty
-from mpitrain.data.samples.protocols import Rows, bands
+from mpitrain.data.samples.protocols import Rows, bands, bytes_per_row
 from mpitrain.errors import UsageError
 
 LOOKED_AT = 1 << 28  # bytes
@@ -180,8 +180,7 @@ def evenly_spaced(rows: Rows, count: int) -> np.ndarray:
 
 def spread(rows: Rows) -> list[float]:
     """Return the lowest and the highest number of up to 256 evenly spaced rows; zeros if all are missing."""
-    row_bytes = max(1, int(np.prod(rows.shape[1:])) * rows.dtype.itemsize)
-    few = max(1, min(len(rows), 256, 8 * AT_ONCE // row_bytes))
+    few = max(1, min(len(rows), 256, 8 * AT_ONCE // bytes_per_row(rows)))
     low = high = np.nan
     for band in bands(rows):
         some = evenly_spaced(band, few)
@@ -192,10 +191,9 @@ def spread(rows: Rows) -> list[float]:
 
 def samples_of(rows: Rows) -> Iterator[np.ndarray]:
     """Yield the rows to look at: some at a time, or a large field in bands."""
-    row_bytes = max(1, int(np.prod(rows.shape[1:])) * rows.dtype.itemsize)
-    few = min(len(rows), max(1, LOOKED_AT // row_bytes))
+    few = min(len(rows), max(1, LOOKED_AT // bytes_per_row(rows)))
     looked_at = np.arange(few) * len(rows) // few
-    step = max(1, AT_ONCE // row_bytes)
+    step = max(1, AT_ONCE // bytes_per_row(rows))
     for band in bands(rows):
         for start in range(0, few, step):
             yield band[looked_at[start : start + step]]

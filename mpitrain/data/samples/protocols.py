@@ -179,6 +179,16 @@ def in_files(rows: Rows) -> bool:
     return isinstance(array, np.memmap)
 
 
+def bytes_of(rows: Any) -> int:
+    """Return the size of all these rows in memory."""
+    return int(math.prod(rows.shape) * np.dtype(rows.dtype).itemsize)
+
+
+def bytes_per_row(rows: Rows) -> int:
+    """Return the size of one row in memory; at least 1, so that one can divide by it."""
+    return max(1, math.prod(rows.shape[1:]) * np.dtype(rows.dtype).itemsize)
+
+
 class LazyRows:
     """A base class of `Rows` that are read or computed only when they are asked for."""
 

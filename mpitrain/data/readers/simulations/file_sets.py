@@ -4,7 +4,6 @@ A rank opens only the files from which it reads, and few at a time.
 """
 
 import json
-import math
 from collections.abc import Collection, Mapping, Sequence
 from functools import lru_cache, partial
 from importlib.util import find_spec
@@ -307,8 +306,3 @@ class OpenFiles:
         with library_faults(f"{self.paths[file]}: {name}"):
             found: tuple[Any, Coding] = self._file(self.paths[file])(name)
             return found[1].decode(np.asarray(found[0][index]))
-
-
-def bytes_of(rows: Any) -> int:
-    """Return the size of all these rows in memory."""
-    return int(math.prod(rows.shape) * np.dtype(rows.dtype).itemsize)

@@ -23,7 +23,7 @@ from mpitrain.data.loading.holdout import all_dates_are_shared, first_held_date
 from mpitrain.data.loading.request import Request
 from mpitrain.data.readers.simulations import axis_roles, scales
 from mpitrain.data.readers.simulations.calendars import Clock
-from mpitrain.data.readers.simulations.file_sets import File, FileSet, bytes_of
+from mpitrain.data.readers.simulations.file_sets import File, FileSet
 from mpitrain.data.readers.simulations.forecast_labels import ForecastLabels, Source
 from mpitrain.data.readers.simulations.steps import Steps, fit_to_shuffle, lanes_of
 from mpitrain.data.readers.simulations.timeline import (
@@ -43,7 +43,7 @@ from mpitrain.data.readers.simulations.variables import Simulations, check_level
 from mpitrain.data.samples.field_keys import FieldAxes
 from mpitrain.data.samples.fields import Forecasts
 from mpitrain.data.samples.forecast import Forecast, Variable, duration_text
-from mpitrain.data.samples.protocols import Converted, Picked, Rows, Stacked
+from mpitrain.data.samples.protocols import Converted, Picked, Rows, Stacked, bytes_of
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.samples.shuffle import Order, order_by_chunks
 from mpitrain.data.wording import counted, in_order_of, listed, resolved

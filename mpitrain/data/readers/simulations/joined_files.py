@@ -36,7 +36,6 @@ from mpitrain.data.readers.simulations.file_sets import (
     FileArray,
     FileSet,
     OpenFiles,
-    bytes_of,
     reads_labels,
 )
 from mpitrain.data.readers.simulations.output_labels import Labelling, output_array, with_arrays
@@ -51,7 +50,7 @@ from mpitrain.data.readers.simulations.variables import (
     with_members,
 )
 from mpitrain.data.samples.field_keys import FieldAxes, stated_roles
-from mpitrain.data.samples.protocols import Rows
+from mpitrain.data.samples.protocols import Rows, bytes_of
 from mpitrain.data.samples.report import Grid
 from mpitrain.data.wording import listed
 from mpitrain.errors import UsageError

@@ -1,6 +1,5 @@
 """What is measured of the steps to train on: the scale of each variable and of its changes, and where it is missing."""
 
-import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
@@ -10,7 +9,7 @@ import numpy as np
 from mpitrain.data.loading.request import Request
 from mpitrain.data.samples.forecast import Forecast
 from mpitrain.data.samples.normalise import LOOKED_AT, Statistics, missing_together, parts_of
-from mpitrain.data.samples.protocols import Picked, Rows, Stacked
+from mpitrain.data.samples.protocols import Picked, Rows, Stacked, bytes_of, bytes_per_row
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.samples.shuffle import epoch_order
 
@@ -49,8 +48,7 @@ def with_changes(request: Request, what: Any, schema: Schema, windows: Callable[
     forecast = schema.forecast
     inputs, targets = windows(replace(forecast, rollout=1))
     both = Stacked([inputs, targets], len(schema.shape))
-    both_bytes = math.prod(both.shape[1:]) * both.dtype.itemsize
-    some, width = Picked(both, some_of(np.arange(len(both)), both_bytes, CHANGES_MEASURED)), inputs.shape[-1]
+    some, width = Picked(both, some_of(np.arange(len(both)), bytes_per_row(both), CHANGES_MEASURED)), inputs.shape[-1]
 
     def measure() -> tuple[list[float], list[int | None]]:
         counts, squares = np.zeros((2, len(forecast.targets)))
@@ -78,7 +76,7 @@ def with_changes(request: Request, what: Any, schema: Schema, windows: Callable[
 
 def are_complete(request: Request, what: Any, targets: Mapping[str, Rows]) -> bool:
     """Return whether no value of these arrays is missing; False if they are too many to look at. Collective."""
-    largest = max(math.prod(rows.shape) * rows.dtype.itemsize for rows in targets.values())
+    largest = max(map(bytes_of, targets.values()))
     if max(map(len, targets.values())) > MEASURED or largest > LOOKED_AT:
         return False
 

@@ -12,8 +12,8 @@ import numpy as np
 
 from mpitrain.data.loading.chunked import FEWEST_LANES, KEPT
 from mpitrain.data.loading.request import Request
-from mpitrain.data.readers.simulations.file_sets import TIME, FileArray, OpenFiles, bytes_of
-from mpitrain.data.samples.protocols import Indices, Rows, bands, positions
+from mpitrain.data.readers.simulations.file_sets import TIME, FileArray, OpenFiles
+from mpitrain.data.samples.protocols import Indices, Rows, bands, bytes_of, positions
 
 
 @dataclass(eq=False)
