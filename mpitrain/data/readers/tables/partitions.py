@@ -85,10 +85,8 @@ class Partition(TableFile):
     """A file with more columns, each of which has one value: its `own`. `every` has the values of all files."""
 
     def __init__(self, file: TableFile, own: dict[str, str], every: Mapping[str, list[str]]):
-        self.file, self.path, self.format, self.tasks = file, file.path, file.format, file.tasks
-        self.has_header, self.separator, self.nested = file.has_header, file.separator, file.nested
-        self.units, self.vectors = file.units, file.vectors
-        self.with_points, self.uncomputed = file.with_points, file.uncomputed
+        self.file = file
+        self.describe_like(file)
         self.names = [*file.names, *own]
         self.values = {place: (own[name], every[name]) for place, name in enumerate(own, len(file.names))}
 

@@ -67,6 +67,11 @@ class TableFile:
     vectors: Mapping[str, Sequence[str]] = {}  # for each column of vectors, the columns that are its elements
     sample_has_end = False  # the sample of a large file ends with its last rows
 
+    def describe_like(self, file: "TableFile") -> None:
+        """Give this file the path, the columns, the tasks and all other attributes above of another `file`."""
+        for name in (*TableFile.__annotations__, "has_header", "separator", "sample_has_end"):
+            setattr(self, name, getattr(file, name))
+
     def has_more_than(self, sampled_rows: int) -> bool:
         """Return whether the file may have more rows than its sample, which has so many."""
         return self.tasks > len(sampled(self.tasks)) or sampled_rows < sum(map(self.most_rows, range(self.tasks)))

@@ -18,8 +18,7 @@ class Wrapper(TableFile):
 
     def __init__(self, file: TableFile):
         self.file = file
-        for name in (*TableFile.__annotations__, "has_header", "separator", "sample_has_end"):
-            setattr(self, name, getattr(file, name))
+        self.describe_like(file)
 
     def has_more_than(self, sampled_rows: int) -> bool:
         return self.file.has_more_than(sampled_rows)
