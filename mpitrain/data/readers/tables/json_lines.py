@@ -209,14 +209,9 @@ def _has_lines(path: Path, encoding: str | None) -> bool:
 
 def _convert(request: Request, path: Path, known: Collection[str], draft: Draft) -> Any:
     """Write a JSON file as JSON Lines. Return whether it names its columns, and the key that has its rows."""
-    documents = []
-
-    def lines() -> Iterator[bytes]:
-        documents.append(JsonDocument(request, path, known))
-        return documents[0].lines()
-
-    draft.stream("lines", f"reading {path.name}", np.uint8, lines)
-    return request.once(lambda: (documents[0].has_header, documents[0].key))
+    document = JsonDocument(request, path, known)
+    draft.stream("lines", f"reading {path.name}", np.uint8, document.lines)
+    return request.once(lambda: (document.has_header, document.key))
 
 
 def _columns_of(
