@@ -7,8 +7,7 @@
 Numbers and days are normalised; one that is missing becomes the mean.
 """
 
-import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -33,7 +32,7 @@ from mpitrain.data.readers.tables.targets import (
     target_columns,
 )
 from mpitrain.data.samples.labelled import Labelled
-from mpitrain.data.samples.protocols import Converted, Rows
+from mpitrain.data.samples.protocols import Converted, Rows, bytes_of
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.samples.table_keys import PERIODS, Column, ColumnKind
 from mpitrain.data.wording import counted, few, folded, listed
@@ -145,10 +144,10 @@ def _constants(request: Request, columns: Sequence[Column], prepared: Prepared) 
     return found
 
 
-def kept_if_small(convert: "FeatureEncoder", cells: np.ndarray) -> Rows:
+def kept_if_small(convert: Callable[[np.ndarray], np.ndarray], cells: np.ndarray) -> Rows:
     """Return converted cells: as an array if that is small, since it is quicker to take rows of one."""
     rows = Converted(cells, convert)
-    return rows[:] if math.prod(rows.shape) * rows.dtype.itemsize <= SMALL else rows
+    return rows[:] if bytes_of(rows) <= SMALL else rows
 
 
 class Inputs(NamedTuple):

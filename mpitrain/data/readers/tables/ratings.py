@@ -21,13 +21,14 @@ from typing import Any, ClassVar
 import numpy as np
 
 from mpitrain.data.loading.assemble import sampled
-from mpitrain.data.loading.cache import SMALL, Draft
+from mpitrain.data.loading.cache import Draft
 from mpitrain.data.loading.copies import split_with_copies
 from mpitrain.data.loading.holdout import Chosen, Split, Subset
 from mpitrain.data.loading.request import Request
 from mpitrain.data.readers.tables.cells import number_text
 from mpitrain.data.readers.tables.doubts import quantities_of, refuse_doubts
 from mpitrain.data.readers.tables.extents import Extent
+from mpitrain.data.readers.tables.features import kept_if_small
 from mpitrain.data.readers.tables.prepare import Conversion, Prepared
 from mpitrain.data.readers.tables.rating_columns import MOST_IDS, columns_of, roles_of
 from mpitrain.data.readers.tables.table import Table
@@ -72,7 +73,7 @@ class Ratings(RowSamples):
     @property
     def cardinalities(self) -> tuple[int, ...]:
         """For each column of ids, a number that all of them are less than."""
-        return cardinalities(self.schema)
+        return tuple(len(column.values) + 1 for column in self.schema.columns if column.values)
 
     @property
     def shape(self) -> tuple[int, ...]:
@@ -92,11 +93,6 @@ class Ratings(RowSamples):
         features = self.shape[0]
         inputs = rows[:, :features].astype(np.float32), rows[:, features:-1].astype(np.int64)
         return inputs, rows[:, -1].astype(np.float32)
-
-
-def cardinalities(schema: Schema) -> tuple[int, ...]:
-    """Return for each column of ids of a schema how many the network knows, with the one for all others."""
-    return tuple(len(column.values) + 1 for column in schema.columns if column.values)
 
 
 def held_out(count: int, start: int = 0) -> np.ndarray:
@@ -171,10 +167,9 @@ def read_ratings(table: Table) -> Ratings:
                 one.tolist() for one in Statistics.of(sampled(raw, None) if request.rules.samples_statistics else raw)
             ]
         )
-        shape = len(mean), len(cardinalities(schema))
+        shape = len(mean), len(encoder.lookups)
         schema = encoder.schema = replace(schema, shape=shape, mean=tuple(mean), deviation=tuple(deviation))
-    rows: Any = Converted(cells, encoder)
-    rows = rows[:] if len(rows) * rows.shape[1] * rows.dtype.itemsize <= SMALL else rows
+    rows: Any = kept_if_small(encoder, cells)
     train, test = (rows, rows) if split is None else (Subset(rows, split, held) for held in (False, True))
     if isinstance(rows, np.ndarray):
         train, test = train[:], test[:]
