@@ -145,7 +145,8 @@ def _simulations(file_set: FileSet, files: Sequence[File], inputs: list[str], ta
     forcings = (
         _arrays_of_run(request, run.forcings) if run else [name for name in inputs if name not in (targets or inputs)]
     )
-    return simulations_in(file_set, files, list(dict.fromkeys([*targets, *inputs])), forcings, changing)
+    constants = _arrays_of_run(request, run.constants) if run else []
+    return simulations_in(file_set, files, list(dict.fromkeys([*targets, *inputs])), forcings, changing, constants)
 
 
 Sources = dict[str, Source]

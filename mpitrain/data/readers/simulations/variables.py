@@ -126,11 +126,17 @@ class Simulations(NamedTuple):
 
 
 def simulations_in(
-    file_set: FileSet, files: Sequence[File], names: Sequence[str], forcings: Collection[str], changing: Collection[str]
+    file_set: FileSet,
+    files: Sequence[File],
+    names: Sequence[str],
+    forcings: Collection[str],
+    changing: Collection[str],
+    known_constants: Collection[str],
 ) -> Simulations:
     """Return the steps of these variables. Raise `UsageError` unless they share a grid and their times. Collective.
 
     `forcings` may have more times than the others. The `changing` ones are no constants, even with a single time.
+    The `known_constants` are those of a run.
     """
     request, paths, opened = file_set.request, file_set.paths, OpenFiles(file_set)
     having = {name: [number for number, file in enumerate(files) if name in file.arrays] for name in names}
@@ -173,10 +179,9 @@ def simulations_in(
         file_set.note_doubts(numbers[0], name)
         is_static = array.sizes.get(TIME) == len(numbers) == 1 and widest not in file.arrays  # as in ERA5
         is_step = "time" not in roles.values() and array.shape and file.time_axis is None
-        is_known_constant = request.schema is not None and name in _constants_of_run(request)
         is_single = array.sizes.get(TIME, 1) == 1 and (len(numbers) == 1 or TIME not in array.axes)
         looks_constant = is_static or (TIME not in array.axes and not is_step)
-        if (is_known_constant and is_single) or (looks_constant and name not in changing):
+        if (name in known_constants and is_single) or (looks_constant and name not in changing):
             constants.append(name)
         elif lacking := [axis for axis in box if axis not in array.axes]:
             levels = [axis.name for axis in space if axis.name in lacking and axis.direction == "Z"]
@@ -258,12 +263,6 @@ def check_levels(request: Request, name: str, in_run: str, arrays: Iterable[File
                 f"{request.path}: {name} at {found}, expected {expected} as in the run; select that level, or to use "
                 f"the model here all the same, drop the coordinate, as xarray's drop_vars does"
             )
-
-
-def _constants_of_run(request: Request) -> list[str]:
-    schema = request.schema
-    assert schema is not None and schema.forecast is not None
-    return schema.known_axes.arrays_of(one.name for one in schema.forecast.constants)
 
 
 def _width(file_set: FileSet, file: File, name: str) -> int:
