@@ -44,15 +44,16 @@ def _packer(head: bytes) -> tuple[str, Callable[[Any], Any]] | None:
 
 def is_packed(path: Path) -> bool:
     """Return whether gzip, bzip2, xz or zstd has packed a file."""
-    with _open(path) as file:
+    with open_file(path) as file:
         return _packer(file.read(10)) is not None
 
 
-def _open(path: Path) -> IO[bytes]:
+def open_file(path: Path, expected: str = "a text file") -> IO[bytes]:
+    """Open a file to read its bytes. Raise `UsageError`, which says what was `expected`, if that fails."""
     try:
         return path.open("rb")
     except OSError as fault:
-        raise unreadable(path, fault, "a text file") from None
+        raise unreadable(path, fault, expected) from None
 
 
 class _Packed(io.RawIOBase):
@@ -70,7 +71,7 @@ class _Packed(io.RawIOBase):
 
 def unpacked_blocks(path: Path, nbytes: int = BLOCK) -> Iterator[bytes]:
     """Yield the content of a file, unpacked if it is packed, in blocks of `nbytes`. They pass the cache's budget."""
-    with _open(path) as file:
+    with open_file(path) as file:
         packer = _packer(file.read(10))
         file.seek(0)
         if packer is None:

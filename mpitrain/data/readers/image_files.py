@@ -18,7 +18,6 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.base.files import unreadable
 from mpitrain.base.files.unpack_limit import MAX_MIB, allowed_bytes, check_room
 from mpitrain.data.loading.assemble import assemble
 from mpitrain.data.loading.cache import Draft
@@ -29,7 +28,7 @@ from mpitrain.data.loading.found import Found
 from mpitrain.data.loading.request import Request
 from mpitrain.data.loading.resize import note_size, resized
 from mpitrain.data.parsing.class_folders import ClassFolder
-from mpitrain.data.parsing.text_files import head_of
+from mpitrain.data.parsing.text_files import head_of, open_file
 from mpitrain.data.readers.image_depth import DEEP, REMEDY, depth_of, losses, numbers_of
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.data.samples.preprocessing import Preprocessing
@@ -96,10 +95,7 @@ def _opened(path: Path) -> Iterator[Any]:
     """Open an image. Any error of Pillow in the block becomes one line: its decoders have no common class."""
     from PIL import Image
 
-    try:
-        file = path.open("rb")
-    except OSError as fault:
-        raise unreadable(path, fault, "an image") from None
+    file = open_file(path, "an image")
     try:
         with file, Image.open(file, formats=[name for name in FORMATS if name in Image.OPEN]) as image:
             check_room(path, 4 * image.width * image.height)
@@ -228,6 +224,7 @@ def _shape(request: Request, survey: dict[str, Any]) -> tuple[int, int, int]:
         note_size(request, preprocessing)
         return preprocessing.size[0], preprocessing.size[1], 3
     size, asked = survey["size"] and tuple(survey["size"]), request.options.image_size
+    colours = survey["colours"]
     if request.schema is not None:
         height, width, colours = request.schema.shape
         if colours not in MODES:
@@ -235,12 +232,11 @@ def _shape(request: Request, survey: dict[str, Any]) -> tuple[int, int, int]:
         if colours < survey["colours"]:
             request.note("colour images are converted to grey, like those of the run")
     elif asked:
-        height, width, colours = asked[0], asked[-1], survey["colours"]
+        height, width = asked[0], asked[-1]
     elif size and max(size) <= LARGEST_SIDE:
-        height, width, colours = (*size, survey["colours"])
+        height, width = size
     else:
-        side = min(survey["side"], LARGEST_SIDE)
-        height, width, colours = side, side, survey["colours"]
+        height = width = min(survey["side"], LARGEST_SIDE)
     if (height, width) != size:
         remedy = "" if request.schema or asked else "; --image-size changes that"
         request.note(
