@@ -25,11 +25,6 @@ EXTRAS = {
 }
 
 
-def install_command(module: str) -> str:
-    """Return the command that installs the extra of a module."""
-    return f'pip install "mpitrain[{EXTRAS[module.partition(".")[0]]}]"'
-
-
 def library(module: str, needed_by: str) -> Any:
     """Import and return a module. Raise `UsageError`, with the command that installs it, if it is missing.
 
@@ -39,4 +34,5 @@ def library(module: str, needed_by: str) -> Any:
         return import_module(module)
     except (ImportError, OSError) as fault:  # the second if its compiled library does not load
         why = "" if isinstance(fault, ModuleNotFoundError) else f" ({fault})"
-        raise UsageError(f"{needed_by} needs {module.partition('.')[0]}{why}: {install_command(module)}") from None
+        package = module.partition(".")[0]
+        raise UsageError(f'{needed_by} needs {package}{why}: pip install "mpitrain[{EXTRAS[package]}]"') from None
