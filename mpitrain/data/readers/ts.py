@@ -108,11 +108,11 @@ def read_ts(path: Path, labelled: bool = True, budget: Budget | None = None) -> 
         for number, line in enumerate(map(str.strip, lines[begin:]), begin + 1)
         if line and not line.startswith(COMMENTS)
     ]
-    if rows:  # each is filled up to the longest
-        check_room(path, 4 * len(rows) * max((line for _, line in rows), key=len).count(","))
-    cases = [_case(f"{path}: line {number}", line, header, numbers) for number, line in rows]
-    if not cases:
+    if not rows:
         raise UsageError(f"{path}: no cases after @data, expected one in each line; fetch it again")
+    # Each case is filled up to the longest.
+    check_room(path, 4 * len(rows) * max((line for _, line in rows), key=len).count(","))
+    cases = [_case(f"{path}: line {number}", line, header, numbers) for number, line in rows]
     channels = {len(channels) for channels, _ in cases}
     if len(channels) > 1:
         raise UsageError(
