@@ -233,8 +233,8 @@ UNCUT_FROM = 384
 def _usual_processor(folder: Path) -> dict[str, Any]:
     """Return the settings that are assumed for a model without a processor."""
     config = Settings.of(folder / "config.json")
-    family, imagenet = config.content.get("model_type"), (list(IMAGENET_MEAN), list(IMAGENET_DEVIATION))
-    colours = dict(zip(("image_mean", "image_std"), imagenet, strict=True))
+    family = config.content.get("model_type")
+    colours = {"image_mean": list(IMAGENET_MEAN), "image_std": list(IMAGENET_DEVIATION)}
     if family == "vit":
         size = config.get("image_size", 224, _sides, "a number of pixels")
         return {"image_processor_type": "ViTImageProcessor", "size": _as_setting(_sides(size))}
