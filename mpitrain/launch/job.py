@@ -14,9 +14,9 @@ from mpitrain.launch.hosts import Host
 from mpitrain.launch.launcher import Launch, Machine, plan
 from mpitrain.launch.lifeline import LIFELINE
 from mpitrain.launch.logins import Logins
-from mpitrain.launch.record import JobRecord
+from mpitrain.launch.record import JobRecord, say
 from mpitrain.launch.roll import Expected, Roll, Verdict
-from mpitrain.launch.supervisor import Relay, Switchboard, say, supervise
+from mpitrain.launch.supervisor import Relay, Switchboard, supervise
 from mpitrain.launch.times import TIMES
 
 OF_BATCH_JOBS = ("SLURM_JOB_ID", "PBS_NODEFILE", "LSB_JOBID", "PE_HOSTFILE")

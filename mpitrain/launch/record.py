@@ -122,11 +122,11 @@ class JobRecord:
             if not is_first or options is None:
                 continue
             if options != found:
-                _say(f"{shown_path(path)} has changed since the job began; the job keeps its options")
+                say(f"{shown_path(path)} has changed since the job began; the job keeps its options")
             elif self.start and any(entry[3] == path and entry[5] != found for entry in self.entries("options")):
-                _say(f"{shown_path(path)} has changed since the job began; this command reads it as it is now")
+                say(f"{shown_path(path)} has changed since the job began; this command reads it as it is now")
             elif self.start and not os.path.exists(self.history):
-                _say(f"{shown_path(self.history)} is missing, so the job reads {shown_path(path)} as it is now")
+                say(f"{shown_path(self.history)} is missing, so the job reads {shown_path(path)} as it is now")
             self.note("options", run, path, digest, options)
 
     def _earlier_options(self, path: str, digest: str) -> dict[str, Any] | None:
@@ -164,7 +164,7 @@ class JobRecord:
         for name in names:
             path, digest = os.path.abspath(name), hash_of(name)
             if (self.programs.get(path) or earlier.get(path) or digest) != digest:
-                _say(f"{name} has changed since the job began; the ranks start again with the file as it is now")
+                say(f"{name} has changed since the job began; the ranks start again with the file as it is now")
             if self.programs.get(path) != digest:
                 self.programs[path] = digest
                 self.note("program", path, digest)
@@ -248,6 +248,7 @@ def shown_path(path: str) -> str:
     return path
 
 
-def _say(line: str) -> None:
+def say(line: str) -> None:
+    """Print a line about the job, unless the terminal is gone or the disk is full."""
     with suppress(OSError):
         print(f"mpitrain: {visible(line)}", file=sys.stderr, flush=True)

@@ -24,12 +24,12 @@ from functools import partial
 from pathlib import Path
 from typing import IO
 
-from mpitrain.base.messages.escaping import visible
 from mpitrain.errors import UsageError
 from mpitrain.launch import slurm
 from mpitrain.launch.environment import extra_start_seconds
 from mpitrain.launch.launcher import Launch
 from mpitrain.launch.listener import Listener, users_file_limits
+from mpitrain.launch.record import say
 from mpitrain.launch.roll import DROPPED, Node, Roll, Verdict
 from mpitrain.launch.times import KILL_AFTER, TIMES, seconds_to_end
 
@@ -190,12 +190,6 @@ class Switchboard:
         del self.callers[connection]
         connection.close()
         self.listener.resume()
-
-
-def say(line: str) -> None:
-    """Print a line of `run`, unless the terminal is gone or the disk is full."""
-    with suppress(OSError):
-        print(f"mpitrain: {visible(line)}", file=sys.stderr, flush=True)
 
 
 class Relay:

@@ -25,8 +25,9 @@ from mpitrain.errors import UsageError
 from mpitrain.launch.attempt import Attempt
 from mpitrain.launch.hosts import ranks_of
 from mpitrain.launch.logins import LOGINS
+from mpitrain.launch.record import say
 from mpitrain.launch.roll import Expected, Roll, Verdict
-from mpitrain.launch.supervisor import Switchboard, end_children, say
+from mpitrain.launch.supervisor import Switchboard, end_children
 from mpitrain.launch.survive import events
 from mpitrain.launch.survive.hub import EVENTS, Hub
 from mpitrain.launch.survive.policy import Policy, Terms

@@ -14,7 +14,8 @@ from mpitrain.launch.attempt import Attempt
 from mpitrain.launch.environment import extra_start_seconds
 from mpitrain.launch.hosts import Host, ranks_of
 from mpitrain.launch.job import AskedJob
-from mpitrain.launch.supervisor import LOOK, say
+from mpitrain.launch.record import say
+from mpitrain.launch.supervisor import LOOK
 from mpitrain.launch.survive import host_keeper
 from mpitrain.launch.survive.first_node import Guard
 from mpitrain.launch.survive.hub import Hub

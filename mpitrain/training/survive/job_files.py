@@ -8,8 +8,7 @@ from pathlib import Path
 
 from mpitrain.errors import UsageError
 from mpitrain.launch.machine_faults import FOLDER_GONE
-from mpitrain.launch.record import JobRecord, shown_path
-from mpitrain.launch.supervisor import say
+from mpitrain.launch.record import JobRecord, say, shown_path
 from mpitrain.launch.survive.hub import Hub
 from mpitrain.launch.times import TIMES
 from mpitrain.training.store.folder_lock import JOB_LOCK, LockFile, is_locked, is_of_job, take_from_ranks
