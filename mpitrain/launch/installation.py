@@ -14,9 +14,8 @@ def installation() -> dict[str, str]:
     import platform
     from importlib import metadata  # here, since most ranks only need the fingerprint
 
-    checksum, files = 0, sorted(PACKAGE.rglob("*.py"))
-    for file in files:
-        checksum = crc32(file.read_bytes(), checksum)
+    files = sorted(PACKAGE.rglob("*.py"))
+    checksum = crc32(b"".join(map(Path.read_bytes, files)))
     return {
         "Python": platform.python_version(),
         "mpitrain": f"{metadata.version('mpitrain')} ({len(files)} files, {checksum:08x})",

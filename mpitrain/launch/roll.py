@@ -344,7 +344,7 @@ class Roll:
         """Return whether no sentry of a node is left, and one has been killed in the midst of its rank's work."""
         if node in self._turns:
             return False
-        there = self._at(node)
+        there = self._crews[node].members
         killed = any(one.last_word == DROPPED and one.code is None for one in there)
         return killed and all(one.last_word == DROPPED or one.finished for one in there)
 
@@ -484,7 +484,7 @@ class Roll:
 
     def _lose(self, node: Node, why: str) -> None:
         if self.verdict is None:
-            ranks = numbered(sorted(one.rank for one in self._at(node)))
+            ranks = numbered(sorted(one.rank for one in self._crews[node].members))
             line = f"host {self._name(node)} was lost, with {ranks}: {why}"
             # Once a rank has died and the others are killed, launchers end their daemons in any order.
             is_first = self.failure is None or self.failure.cause is Cause.DIED
@@ -492,13 +492,10 @@ class Roll:
                 self.failure = Failure(Cause.LOST, line, self._names(node)[:1])
                 self._decide(HOST_LOST, line)
 
-    def _at(self, node: Node) -> list[Member]:
-        return self._crews[node].members
-
     def _names(self, node: Node) -> list[str]:
         """Return the hosts of --hosts that a node may be: by its hostname, or else by its first rank."""
         named = self._aliases.get(node.hostname, [])
-        first = min(one.rank for one in self._at(node))
+        first = min(one.rank for one in self._crews[node].members)
         by_rank = self._host_of_rank[first : first + 1]
         return by_rank if by_rank and (not named or by_rank[0] in named) else named or [node.hostname]
 

@@ -79,10 +79,8 @@ class Process:
     def send(self, number: int) -> None:
         """Send it a signal, and the process group that it leads, too."""
         if not self.has_ended():
-            try:
+            with suppress(OSError):  # it has ended meanwhile
                 os.kill(-self.number if os.getpgid(self.number) == self.number else self.number, number)
-            except OSError:  # it has ended meanwhile
-                return
 
 
 def watch(connection: socket.socket, rank: Process, daemon: Process | None, survive: bool) -> None:

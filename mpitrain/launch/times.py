@@ -54,10 +54,6 @@ class Times(NamedTuple):
     heartbeat: int = 5  # between two signs of life from `run`
     first_node: int = 45  # without one, until the node is tried
 
-    def scaled(self, factor: float) -> "Times":
-        """Return these times multiplied by a `factor`, and rounded up."""
-        return Times(*(math.ceil(seconds * factor) for seconds in self))
-
 
 ORDER = (
     ("stranger", ("handshake",), "a rank that still waits for its answer is not dropped"),
@@ -95,7 +91,7 @@ def check_scale() -> None:
         raise UsageError(f"{SCALE}={os.environ[SCALE]}: expected a number above 0, up to 1000, such as 0.5")
 
 
-TIMES = Times().scaled(_factor() or 1)
+TIMES = Times._make(math.ceil(seconds * (_factor() or 1)) for seconds in Times())
 
 
 def seconds_to_end(needed: int) -> int:
