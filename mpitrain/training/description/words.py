@@ -1,7 +1,6 @@
 """What the words of options stand for: a strategy with its algorithm and graph, and an optimiser with its settings."""
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -98,19 +97,12 @@ def check_algorithm(name: str, collectives: Sequence[str], ranks: Ranks | None) 
     if own_file(name) is None and full_name(name).partition("(")[0] not in names:
         expected = f"{near(name, CATALOGUE['allreduce'], 'allreduce')}, {LIBRARY}, or auto"
         raise UsageError(f"{spelled('algorithm', name)}: expected {expected}")
-    with _algorithm_faults(name):
+    try:
         for collective in () if name == "auto" else collectives:
             if isinstance(algorithm := find(collective, name), Algorithm) and ranks is not None:
                 from mpitrain.analysis.prove import proved
 
                 proved(algorithm, ranks.size)
                 algorithm.schedule(ranks.size).program(0)
-
-
-@contextmanager
-def _algorithm_faults(name: str) -> Iterator[None]:
-    """Turn the fault of an algorithm into a `UsageError`. That of a custom file already says where it is."""
-    try:
-        yield
-    except ScheduleError as error:
+    except ScheduleError as error:  # that of a custom file already says where it is
         raise UsageError(str(error) if own_file(name) else f"{spelled('algorithm', name)}: {error}") from None
