@@ -105,7 +105,6 @@ class TaskTraits(NamedTuple):
         global_batch: The samples of a step, once they are cut to the number of all; 0 if that is not known.
         positionwise: Its loss is a sum over the positions of a sequence.
         whole_batch: Its loss couples samples, and sees the whole global batch.
-        is_taped: It comes from `Task.from_function`.
         rollout: The network runs so many times on each sample, on its own predictions.
     """
 
@@ -117,7 +116,6 @@ class TaskTraits(NamedTuple):
     global_batch: int = 0
     positionwise: bool = True
     whole_batch: bool = False
-    is_taped: bool = False
     rollout: int = 1
 
     @classmethod
@@ -136,7 +134,6 @@ class TaskTraits(NamedTuple):
             global_batch=min(global_batch, int(getattr(samples, "count", 0))),
             positionwise=task.positionwise or loss.is_built_in,
             whole_batch=loss.sees_whole_batch,
-            is_taped=loss.is_taped,
             rollout=schema.rollout if schema else 1,
         )
 
