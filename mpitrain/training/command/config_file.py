@@ -12,6 +12,7 @@ from mpitrain.errors import UsageError
 from mpitrain.launch.environment import environment_rank
 from mpitrain.launch.record import kept_options
 from mpitrain.training.command.config import Config
+from mpitrain.training.description.changes import with_tuples
 from mpitrain.training.description.options import OPTIONS
 from mpitrain.training.store.damage import MISSING
 from mpitrain.training.store.run_folder import RunFolder
@@ -85,8 +86,7 @@ def model_configuration(run: Path) -> Config:
 def configuration(options: dict[str, Any], path: Path) -> Config:
     """That of a run, from what `read_options` found in its file."""
     kinds = get_type_hints(Config)
-    given: dict[str, Any] = {name: options[key] for name in kinds if (key := flag(name)[2:]) in options}
-    given = {name: tuple(value) if isinstance(value, list) else value for name, value in given.items()}
+    given = with_tuples({name: options[key] for name in kinds if (key := flag(name)[2:]) in options})
     given |= {name: Path(value) for name, value in given.items() if Path in (kinds[name], *get_args(kinds[name]))}
     return completed(Config(**given), path)
 

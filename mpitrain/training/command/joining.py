@@ -16,11 +16,11 @@ from mpitrain.training.command.config import Config
 from mpitrain.training.command.config_file import OF_A_FILE, options_of
 from mpitrain.training.command.reading import samples_for
 from mpitrain.training.command.train import sized_for
-from mpitrain.training.description.changes import Change, stored
+from mpitrain.training.description.changes import Change, stored, with_tuples
 from mpitrain.training.description.fields import declarations
 from mpitrain.training.description.options import DataOptions
 from mpitrain.training.loop.float_errors import users_errors_only
-from mpitrain.training.loop.joined import Joining, Known, with_tuples
+from mpitrain.training.loop.joined import Joining, Known
 from mpitrain.training.loop.joined.admission import another_run, refuse_differences, rule_of
 from mpitrain.training.loop.signals import Signals
 from mpitrain.training.store.checkpoint import Weights, newest_in

@@ -91,6 +91,11 @@ def _in_json(value: Any) -> Any:
     return json.loads(json.dumps(value, default=str), parse_constant=lambda name: str(float(name)))
 
 
+def with_tuples(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return values that JSON or TOML has held, with tuples in the place of its lists."""
+    return {name: tuple(one) if isinstance(one, list) else one for name, one in values.items()}
+
+
 def learners_of(run: StoredRun) -> dict[str, StoredRun]:
     """Return the learners of a stored run by name. That of a run without a step of its own is called ""."""
     return {one.get("name", ""): one for one in run.get("learners", ())}

@@ -48,7 +48,7 @@ from mpitrain.nn.omitted_weights import CHECKSUM, checksum_of
 from mpitrain.nn.state_in_weights import attribute_names, for_a_file
 from mpitrain.ops.cast import is_half
 from mpitrain.parallel.pieces import LazyArray, Mean, Piece, Widened
-from mpitrain.training.description.changes import StoredRun
+from mpitrain.training.description.changes import StoredRun, with_tuples
 from mpitrain.training.store.damage import MISSING, Damaged, checking, reading
 from mpitrain.training.store.folder_lock import check_attempt
 from mpitrain.training.store.formats import FORMAT, Manifest, refuse_newer
@@ -609,8 +609,7 @@ def _origin(manifest: Manifest) -> Origin:
     others = "format", "files", "frozen", "kinds", "holders"
     fields = {name: value for name, value in migrate(manifest).items() if name not in others}
     if form := fields["samples"]:
-        values: dict[str, Any] = {name: tuple(v) if isinstance(v, list) else v for name, v in form.items()}
-        fields["samples"] = Form(**values)
+        fields["samples"] = Form(**with_tuples(form))
     return Origin(**fields)
 
 

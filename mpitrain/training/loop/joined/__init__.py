@@ -37,7 +37,7 @@ from mpitrain.nn.notes import notes_on
 from mpitrain.nn.omitted_weights import checksum_of
 from mpitrain.training.batches.held_out import held_out_marks, split_of, with_earlier
 from mpitrain.training.batches.same_data import fingerprint, site_of
-from mpitrain.training.description.changes import Change, StoredRun, stored
+from mpitrain.training.description.changes import Change, StoredRun, stored, with_tuples
 from mpitrain.training.description.options import Options, every
 from mpitrain.training.loop.callbacks import Callback, KeepBest
 from mpitrain.training.loop.joined.admission import RULE, another_run, best_by, read_as_in_run, refuse_differences
@@ -275,11 +275,6 @@ def _split_of_site(trainer: BaseTrainer, about: Report, earlier: Sequence[Mappin
     split = split_of(trainer.samples, earlier)
     marks = {"held_out_marks": held_out_marks(trainer.samples)} if split.get("marks") else {}
     return split and split | marks | {"site": about.data}
-
-
-def with_tuples(values: Mapping[str, Any]) -> dict[str, Any]:
-    """Return values that JSON has held, with tuples in the place of its lists."""
-    return {name: tuple(one) if isinstance(one, list) else one for name, one in values.items()}
 
 
 def _greeting(name: str, ledger: Ledger) -> str:
