@@ -228,6 +228,17 @@ class Written(NamedTuple):
         return cls(rank, checksum, nbytes, int.from_bytes(hashlib.sha256(kind.encode()).digest()[:7]), number)
 
 
+def manifest_of(origin: Origin, schema: bytes, files: Mapping[str, int], frozen: Mapping[str, int]) -> Manifest:
+    """Return a manifest without its index and its checksum. `files` and `frozen` have the bytes of each, by name."""
+    return {
+        "format": FORMAT,
+        **origin._replace(schema=f"{zlib.crc32(schema):08x}" if schema else "")._asdict(),
+        "samples": origin.samples and origin.samples._asdict(),
+        "files": dict(files),
+        "frozen": dict(frozen),
+    }
+
+
 class Manifests:
     """Makes the manifests of a run. `schema` is the content of its schema.json, and `frozen` are its frozen files."""
 
@@ -247,9 +258,7 @@ class Manifests:
         self._kinds = {kind: self._kinds.get(kind) or kind_of(files[number])[0] for kind, number in examples.items()}
         own = [(self._kinds[one.kind], one.number) for one in written]
         index = Index.of(own + ([] if self.frozen is None else self.frozen.kinds()))
-        origin = origin._replace(schema=f"{zlib.crc32(self.schema):08x}" if self.schema else "")
-        content = {"format": FORMAT} | origin._asdict() | {"samples": origin.samples and origin.samples._asdict()}
-        content |= {"files": files.sizes, "frozen": {} if self.frozen is None else self.frozen.sizes}
+        content = manifest_of(origin, self.schema, files.sizes, {} if self.frozen is None else self.frozen.sizes)
         return content | {"kinds": index.kinds, "holders": index.holders.tolist()}
 
 

@@ -40,9 +40,8 @@ from mpitrain.base.files.access import NOTED, create, group_for, restrict
 from mpitrain.base.files.tensor_files import tensors_in
 from mpitrain.base.messages.spelling import named
 from mpitrain.errors import UsageError
-from mpitrain.training.store.checkpoint import Origin, file_content, read, run_notes, seal
+from mpitrain.training.store.checkpoint import Origin, file_content, manifest_of, read, run_notes, seal
 from mpitrain.training.store.damage import MISSING, Damaged, checking, reading
-from mpitrain.training.store.formats import FORMAT
 from mpitrain.training.store.rank_files import EXPECTED, RankFile, RankFiles
 from mpitrain.training.store.run_folder import MANIFEST, SCHEMA, RunFolder, cannot_write
 
@@ -429,10 +428,8 @@ def _write_result(folder: Path, result: Result, velocity: Arrays, frozen: Mappin
     notes = _packed({**result.notes, LEDGER: result.ledger})
     files = _write(folder, "0-{}.safetensors", {**result.arrays, "run": notes})
     files |= _write(folder, "1-{}.safetensors", velocity) if velocity else {}
-    origin = result.origin._replace(schema=f"{zlib.crc32(result.schema):08x}" if result.schema else "")
-    content = {"format": FORMAT, **origin._asdict(), "samples": origin.samples and origin.samples._asdict()}
     # This makes no parent of the folder again, which may have been deleted with its round.
-    seal(folder, content | {"files": files, "frozen": dict(frozen)}, result.schema)
+    seal(folder, manifest_of(result.origin, result.schema, files, frozen), result.schema)
 
 
 def _rename_unless_there(draft: Path, path: Path) -> bool:
