@@ -143,9 +143,7 @@ def _lock_folder(resumed: Path | None, into: Path | None) -> RunFolder:
     if into is not None:
         return RunFolder.at(into)
     assert resumed is not None
-    folder = RunFolder(resumed)
-    folder.lock()
-    return folder
+    return RunFolder(resumed).lock()
 
 
 def _build_trainer(

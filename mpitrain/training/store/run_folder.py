@@ -36,7 +36,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import chain, count
 from pathlib import Path
-from typing import Any, TextIO
+from typing import Any, Self, TextIO
 
 from mpitrain.base.files import FAULTS, parsing, private_name, read, write_at_once
 from mpitrain.base.files.access import NOTED, restrict
@@ -183,23 +183,19 @@ class RunFolder:
     def dated(cls, run_dir: Path, name: str) -> "RunFolder":
         """Make and lock a folder that is named by the time and a `name`. Raise `UsageError` if that fails."""
         stem = f"{time.strftime('%Y%m%d-%H%M%S')}-{name}"
-        number = 1
-        while True:
+        for number in count(1):
             path = run_dir / (stem if number == 1 else f"{stem}-{number}")
             try:
                 path.mkdir(parents=True)
+                break
             except FileExistsError as error:
                 if not path.is_dir():
                     raise UsageError(f"--run-dir {run_dir}: {error.filename} is a file: expected a folder") from None
-                number += 1
-                continue
             except OSError as error:
                 raise UsageError(
                     f"--run-dir {run_dir}: cannot make {path}: {error.strerror}; choose another folder"
                 ) from None
-            folder = cls(path)
-            folder.lock()
-            return folder
+        return cls(path).lock()
 
     @classmethod
     def at(cls, path: Path) -> "RunFolder":
@@ -210,9 +206,7 @@ class RunFolder:
             path.mkdir(parents=True, exist_ok=True)
         except OSError as error:
             raise UsageError(f"{path}: cannot make this folder: {error.strerror}; choose another one") from None
-        folder = cls(path)
-        folder.lock()
-        return folder
+        return cls(path).lock()
 
     @property
     def saved(self) -> dict[int, Path]:
@@ -462,8 +456,11 @@ class RunFolder:
         if self._lock is not None:
             disable(self._lock, skipped=["release"])
 
-    def lock(self) -> None:
-        """Keep other processes out until `close`. `UsageError` if one is in, or if we would write somewhere else."""
+    def lock(self) -> Self:
+        """Keep other processes out until `close`, and return this folder.
+
+        Raise `UsageError` if one is in, or if we would write somewhere else.
+        """
         self.check_is_run()
         for link in filter(Path.is_symlink, (self.checkpoints, self.format1, self.frozen)):
             raise UsageError(f"--resume: {link} is a link: expected a folder inside the run's own")
@@ -476,6 +473,7 @@ class RunFolder:
                 f"{self.path} is still running: wait until it ends, or stop it first; if its node has failed, remove "
                 f"{self.path / (SLURM_LOCK if os.path.exists(self.path / SLURM_LOCK) else lock)}"
             ) from None
+        return self
 
     def write_config(self, config: Options) -> None:
         if config.topology and is_graph_file(config.topology):
