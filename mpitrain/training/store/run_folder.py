@@ -241,8 +241,7 @@ class RunFolder:
                 "%s is of step %d, after the branch: its best weights are the best from step %d on",
                 other.best, best["step"], step,
             )  # fmt: skip
-        with reading(other.metrics):
-            lines = other.metrics.read_text(errors="replace").splitlines(True) if other.metrics.exists() else []
+        lines = other._metrics_text().splitlines(True)
         write_whole(self.metrics, [line.encode() for line in lines if not line.startswith(EVENTS_BEGIN)])
         try:
             if best and best["step"] <= step:
@@ -416,16 +415,19 @@ class RunFolder:
         self._scalars = tensorboard_writer()(str(self.path / "tensorboard"))
         restrict(self.path / "tensorboard", NOTED)
 
+    def _metrics_text(self) -> str:
+        """Return the content of the file of metrics; "" if there is none."""
+        with reading(self.metrics):
+            return self.metrics.read_text(errors="replace") if self.metrics.exists() else ""
+
     def forget_after(self, step: int, evaluation_due: bool = False) -> None:
         """Drop the metrics of later steps, which a resumed run will write again, and a line that was cut short.
 
         If the `evaluation_due` after `step` is still to be done, drop its line, too. Events stay.
         """
-        with reading(self.metrics):
-            lines = self.metrics.read_text(errors="replace").splitlines() if self.metrics.exists() else []
         kept = [
             line
-            for number, line in enumerate(lines, 1)
+            for number, line in enumerate(self._metrics_text().splitlines(), 1)
             if line.endswith("}")
             and (_step(line, f"{self.metrics}: line {number}") <= step or line.startswith(EVENTS_BEGIN))
         ]
@@ -440,8 +442,7 @@ class RunFolder:
         """Drop a field from all metrics so far: a program logs its own values under that name from now on."""
         self.write_backlog(self.backlog)
         check_attempt()
-        with reading(self.metrics):
-            text = self.metrics.read_text(errors="replace") if self.metrics.exists() else ""
+        text = self._metrics_text()
         if (rest := re.sub(rf', "{name}": [-+.\de]+', "", text)) != text:
             file, self._metrics = self._metrics, None
             if file is not None:
