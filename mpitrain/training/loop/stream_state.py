@@ -28,7 +28,22 @@ from mpitrain.nn.state_encoding import (
 )
 
 
-class Variables(MutableMapping[str, Any]):
+class _FixedNames(MutableMapping[str, Any]):
+    """A mapping whose keys are those of some fixed `_names` that have a value now."""
+
+    _names: list[str]
+
+    def __delitem__(self, name: str) -> None:
+        raise TypeError(f"{name} cannot be removed")
+
+    def __iter__(self) -> Iterator[str]:
+        return (name for name in self._names if name in self)
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
+
+
+class Variables(_FixedNames):
     """The variables outside a `function` that it names: those of the functions around it, and global ones."""
 
     def __init__(self, function: FunctionType):
@@ -59,17 +74,8 @@ class Variables(MutableMapping[str, Any]):
                 found.pop(name, None)
         return found
 
-    def __delitem__(self, name: str) -> None:
-        raise TypeError(f"{name} cannot be removed")
 
-    def __iter__(self) -> Iterator[str]:
-        return (name for name in self._names if name in self)
-
-    def __len__(self) -> int:
-        return sum(1 for _ in self)
-
-
-class Members(MutableMapping[str, Any]):
+class Members(_FixedNames):
     """The attributes of some `names` in a class or a Python module, its `holder`, that are data and no code."""
 
     def __init__(self, holder: type | ModuleType, names: Iterable[str]):
@@ -84,15 +90,6 @@ class Members(MutableMapping[str, Any]):
     def __setitem__(self, name: str, value: Any) -> None:
         if name in self._names:
             setattr(self._holder, name, value)
-
-    def __delitem__(self, name: str) -> None:
-        raise TypeError(f"{name} cannot be removed")
-
-    def __iter__(self) -> Iterator[str]:
-        return (name for name in self._names if name in self)
-
-    def __len__(self) -> int:
-        return sum(1 for _ in self)
 
 
 def watches_of(
