@@ -173,18 +173,15 @@ def place(step: int) -> float:
     return step * GOLDEN % 1
 
 
-def joined(spans: Sequence[tuple[float, float]]) -> Iterator[tuple[float, float]]:
-    """Those that overlap as one, in their order."""
-    last: tuple[float, float] | None = None
+def joined(spans: Sequence[tuple[float, float]]) -> list[tuple[float, float]]:
+    """Return the spans in ascending order, with those that overlap as one."""
+    found: list[tuple[float, float]] = []
     for start, stop in sorted(spans):
-        if last is not None and start <= last[1]:
-            last = last[0], max(last[1], stop)
-            continue
-        if last is not None:
-            yield last
-        last = start, stop
-    if last is not None:
-        yield last
+        if found and start <= found[-1][1]:
+            found[-1] = found[-1][0], max(found[-1][1], stop)
+        else:
+            found.append((start, stop))
+    return found
 
 
 def resident() -> int:
