@@ -4,6 +4,7 @@ import math
 import os
 import time
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -73,25 +74,19 @@ class Silent:
         """The terminal is as it was."""
 
 
+@dataclass(eq=False)
 class Plain(Silent):
     """One line an epoch, and one a minute in a long epoch."""
 
-    def __init__(
-        self,
-        progress: str,
-        epochs: int,
-        steps: int,
-        score: Score,
-        predicted: bool = False,
-        alone: bool = False,
-        crowded: bool = False,
-    ):
-        """`predicted`: time is a model's, and each line says when it is on that clock. `alone`: there is one rank, so
-        no communication is shown. `crowded`: ranks share cores, so a wait says nothing about communication."""
-        self.alone, self.crowded = alone, crowded
-        self.progress, self.epochs, self.steps, self.score, self.predicted = progress, epochs, steps, score, predicted
-        self._printed = time.monotonic()
-        self._own = 0  # the last `own_step`
+    progress: str
+    epochs: int
+    steps: int
+    score: Score
+    predicted: bool  # time is a model's, and each line says when it is on that clock
+    alone: bool  # there is one rank, so no communication is shown
+    crowded: bool  # ranks share cores, so a wait says nothing about communication
+    _printed: float = field(default_factory=time.monotonic)
+    _own: int = 0  # the last `own_step`
 
     @cached_property
     def console(self) -> "Console":
@@ -110,9 +105,13 @@ class Plain(Silent):
     def _show(self, done: StepDone, results: Mapping[str, float]) -> None:
         if time.monotonic() - self._printed >= LONGEST_SILENCE:
             self._printed = time.monotonic()
-            indent = " " * len(f"epoch {self.epochs}/{self.epochs}  ")
-            line = f"{indent}step {done.step:{len(str(self.steps))}}  {_named(results)}  of {self.steps} steps"
-            self.console.print(line, soft_wrap=True, highlight=False)
+            self._print_step(done.step, f"{_named(results)}  of {self.steps} steps")
+
+    def _print_step(self, step: int, text: str) -> None:
+        """Print a line within an epoch, with its step below those of the epochs' lines."""
+        indent = " " * len(f"epoch {self.epochs}/{self.epochs}  ")
+        line = f"{indent}step {step:{len(str(self.steps))}}  {text}"
+        self.console.print(line.rstrip(), soft_wrap=True, highlight=False)
 
     def epoch(self, end: EpochEnd, loss: float, held_out: Evaluation | None, rate: float, shares: Shares) -> None:
         self._printed = time.monotonic()
@@ -127,10 +126,7 @@ class Plain(Silent):
 
     def evaluation(self, step: int, held_out: Evaluation | None, apart: float | None = None) -> None:
         if held_out is not None:
-            indent = " " * len(f"epoch {self.epochs}/{self.epochs}  ")
-            results = self._results(held_out) + self._own_models(held_out, apart)
-            line = f"{indent}step {step:{len(str(self.steps))}}  {results}"
-            self.console.print(line.rstrip(), soft_wrap=True, highlight=False)
+            self._print_step(step, self._results(held_out) + self._own_models(held_out, apart))
 
     def tables(self, listings: Iterable[Listing]) -> None:
         for listing in listings:
@@ -159,22 +155,13 @@ class Plain(Silent):
         return f"held-out loss {held_out.loss:<#6.4g}  {score}{''.join(others)}"
 
 
+@dataclass(eq=False)
 class Live(Plain):
     """A bar that moves with every step, and above it a line for every epoch that is done."""
 
-    def __init__(
-        self,
-        progress: str,
-        epochs: int,
-        steps: int,
-        score: Score,
-        predicted: bool = False,
-        alone: bool = False,
-        crowded: bool = False,
-    ):
+    def __post_init__(self) -> None:
         from rich.progress import BarColumn, TextColumn
 
-        super().__init__(progress, epochs, steps, score, predicted, alone, crowded)
         self.bar = whole_lines(
             TextColumn("epoch {task.fields[epoch]}/{task.fields[epochs]}"),
             BarColumn(bar_width=None),
@@ -184,7 +171,9 @@ class Live(Plain):
             auto_refresh=False,
             expand=True,
         )
-        self.task = self.bar.add_task("", total=steps, epoch=1, epochs=epochs, results="", rate="", communication="")
+        self.task = self.bar.add_task(
+            "", total=self.steps, epoch=1, epochs=self.epochs, results="", rate="", communication=""
+        )
         self.shown = 0.0
         self.bar.start()
         self.console.show_cursor(True)  # else a job that is killed leaves the terminal without one
