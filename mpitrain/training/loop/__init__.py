@@ -120,7 +120,9 @@ def fit(
         close_when_unused(world, trainer, trainer.resources.close, trainer.mesh)
         folder.note_opened(world, signals)
         at_the_end.push(
-            lambda kind, *_: folder.note_given_up(world, trainer.done, trainer.last_loss) if _is_error(kind) else None
+            lambda kind, error, trace: (
+                folder.note_given_up(world, trainer.done, trainer.last_loss) if isinstance(error, Exception) else None
+            )
         )
         changes = resume(trainer, folder) + folder.take_settings(world, settings)
         folder.experiment.model = model
@@ -171,10 +173,6 @@ def _fit_joined(
     close_when_unused(world, trainer, trainer.resources.close, trainer.mesh)
     summary = joining.train(trainer, signals, options)
     return signals.leave(world) if summary is None else summary
-
-
-def _is_error(kind: type[BaseException] | None) -> bool:
-    return kind is not None and issubclass(kind, Exception)
 
 
 def _open(

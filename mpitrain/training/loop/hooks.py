@@ -161,11 +161,6 @@ class Hooks:
         line.update(logged)
         return without_nan(line, self._warned) if self.world.rank == 0 else line
 
-    @property
-    def has_pending(self) -> bool:
-        """Whether something was logged since the last line."""
-        return bool(self._pending)
-
     def states(self) -> dict[str, dict[str, Any]]:
         """Return the state of each callback by its name, as `load_state` will get it. Raise if it cannot be saved."""
         states = {}

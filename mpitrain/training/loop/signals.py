@@ -144,13 +144,14 @@ class Questions:
 class Signals:
     """What this process has heard; `ending` is the signal that asked the run to end, 0 if none has.
 
-    The run is `stuck` while it has come no further than it was when it last ended.
+    The run is `stuck` while it has come no further than it was when it last ended. Signals `are_deferred`, that
+    is only noted for the next step, within a run's steps and the trials of a sweep.
     """
 
     def __init__(self) -> None:
         self.ending = 0
         self.stuck = False
-        self._continued = self._seen_to = self._prepared = self._raised = False
+        self._continued = self.are_deferred = self._prepared = self._raised = False
         self._heard_at = 0.0
         self._reminder: threading.Timer | None = None
 
@@ -186,11 +187,6 @@ class Signals:
     def in_a_hurry(self) -> bool:
         """Whether the launcher is about to kill its ranks."""
         return OPEN_MPI and self.ending not in (0, signal.SIGUSR1)
-
-    @property
-    def are_deferred(self) -> bool:
-        """Whether a signal is only noted now, for the next step: within a run's steps, or the trials of a sweep."""
-        return self._seen_to
 
     def is_overdue(self, seconds: float) -> bool:
         """Return True if the run is still being prepared, and was asked to end at least so many `seconds` ago."""
@@ -243,13 +239,13 @@ class Signals:
     @contextmanager
     def seen_to(self) -> Iterator[None]:
         """While the run takes its steps: before and after, Ctrl-C ends it at once."""
-        self._seen_to = True
+        self.are_deferred = True
         self._end_preparation()
         self.stuck = False
         try:
             yield
         finally:
-            self._seen_to = False
+            self.are_deferred = False
 
     def _end_preparation(self) -> None:
         self._prepared = True
@@ -266,7 +262,7 @@ class Signals:
             return False
         if self.ending == 0:
             self.ending, self._heard_at = number, time.monotonic()
-        if self._seen_to or self._raised:
+        if self.are_deferred or self._raised:
             return True
         if number != signal.SIGUSR1 or self.is_overdue(END_ALONE):
             self._raised, self.ending = True, number

@@ -247,11 +247,6 @@ class TrainingLoop(Run):
 
         return state | self._carried.state() | agreed(self.world, lambda: own() if self.world.rank == 0 else {})
 
-    def origin(self, step: int, ranks: int) -> Origin:
-        """Return the description of a checkpoint of this run after `step` on so many `ranks`."""
-        origin = Origin(step, ranks, blas_threads(), self._description, self.trainer.form, self._data)
-        return origin._replace(instruction_set="" if self.trainer.parts is None else self.trainer.parts.instruction_set)
-
     def run_to_end(
         self, signals: Signals, every: Periods, keep: int, progress: str, profile: bool
     ) -> dict[str, Any] | None:
@@ -680,7 +675,16 @@ class TrainingLoop(Run):
     def confirmed_state(self, compares_cores: bool = True) -> tuple[Origin, dict[str, Any]]:
         """Check the hardware; return the origin of the run's state, and this rank's share of it. Collective."""
         self._check_hardware(compares_cores)
-        return self.origin(self.step, self.world.size), self.checkpoint_state()
+        origin = Origin(
+            self.step,
+            self.world.size,
+            blas_threads(),
+            self._description,
+            self.trainer.form,
+            self._data,
+            instruction_set="" if self.trainer.parts is None else self.trainer.parts.instruction_set,
+        )
+        return origin, self.checkpoint_state()
 
     def _leave(self) -> None:
         """Save the run after a signal, and say so. Collective."""
@@ -729,8 +733,8 @@ class TrainingLoop(Run):
             self._evaluate_written()
             self._life.save_again()
             summary = self._write_result(seconds)
-        if self._hooks.has_pending:
-            self._write("end", self.step, self.epoch, {})
+        if logged := self._hooks.take_logged():
+            self._write("end", self.step, self.epoch, {}, logged)
         summary |= {key: value for key, value in self._our_summary.items() if key in self.summary}
         summary = self._life.write_summary(summary, self.summary)
         if world.rank == 0 and progress != "none":
