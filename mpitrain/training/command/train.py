@@ -67,10 +67,12 @@ def run_training(
     """
     signals = signals or Signals()
     shield(world)  # until the strategy is known
-    with ExitStack() as at_the_end:
+    with (
         # Strategies, algorithms and graphs may come from a user's file. No other code of a user runs here.
-        at_the_end.enter_context(set_to(HAS_PROGRAM, ".py" in config.toml()))
-        world, device = at_the_end.enter_context(on_device(world, config.device))
+        set_to(HAS_PROGRAM, ".py" in config.toml()),
+        on_device(world, config.device) as (world, device),
+        ExitStack() as at_the_end,
+    ):
         began = world.now()
         folder, key = None, ""
         if into is None and resumed is None:

@@ -2,7 +2,6 @@
 
 import math
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
@@ -45,12 +44,11 @@ class StepProfile:
         trainer, profile = self._trainer, self._profile
         if trainer.done < self._first:
             return take()
-        with ExitStack() as stack:
-            stack.enter_context(profile.measuring())
-            stack.enter_context(replaced(trainer.passes, "is_plain", True))
-            stack.enter_context(
-                replaced(trainer.replica, "loss", partial(profile.timed, LOSS, False, trainer.replica.loss))
-            )
+        with (
+            profile.measuring(),
+            replaced(trainer.passes, "is_plain", True),
+            replaced(trainer.replica, "loss", partial(profile.timed, LOSS, False, trainer.replica.loss)),
+        ):
             done = take()
         self._steps += [] if done.met else [done]
         return done
