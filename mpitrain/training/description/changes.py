@@ -68,8 +68,9 @@ def stored(run: Description, command: Options | None = None) -> dict[str, Any]:
         "options": options,
         "strategy": run.exchange.kind,
         "steps": run.steps,
+        "ranks": run.ranks and run.ranks.size,
+        "learners": [_stored_learner(one) for one in run.learners],
     }
-    content |= {"ranks": run.ranks and run.ranks.size, "learners": [_stored_learner(one) for one in run.learners]}
     return dict(_in_json(content))
 
 

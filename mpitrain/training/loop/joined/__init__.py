@@ -157,8 +157,9 @@ class Joining:
     ) -> None:
         """Write the first result, on rank 0."""
         end = 2 * rules.every
-        ledger = Ledger(self.name, rules, {about.data: about.size})
-        ledger = replace(ledger, cursors={about.order: end}, tickets={self.name: (0, end)})
+        ledger = Ledger(
+            self.name, rules, {about.data: about.size}, cursors={about.order: end}, tickets={self.name: (0, end)}
+        )
         description = stored(trainer.description, self.options) | {JOINED: True}
         data = fingerprint(trainer.samples, trainer.shown, trainer.options)
         origin = Origin(0, 1, 1, description, trainer.form, data)
