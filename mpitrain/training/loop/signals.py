@@ -144,8 +144,8 @@ class Questions:
 class Signals:
     """What this process has heard; `ending` is the signal that asked the run to end, 0 if none has.
 
-    The run is `stuck` while it has come no further than it was when it last ended. Signals `are_deferred`, that
-    is only noted for the next step, within a run's steps and the trials of a sweep.
+    The run is `stuck` while it has come no further than it was when it last ended. Within a run's steps and the
+    trials of a sweep, signals `are_deferred`: they are only noted, for the next step.
     """
 
     def __init__(self) -> None:
