@@ -28,9 +28,6 @@ REMEMBERED = 1024
 RECENT = 1024
 """Places for recent calls: a power of 2."""
 
-KEPT_BYTES = 16 << 20
-"""About the most memory that entries keep for their data."""
-
 MOST_ARRAYS, MOST_DEPTH = 2, 4
 
 _POSITIONS = {"reduce_scatter": [3], "allgather": [2], "gather": [4], "scatter": [4], "alltoall": [3, 4]}
@@ -99,7 +96,7 @@ class Shortcut(ctypes.Structure):
 
 
 class Entry(NamedTuple):
-    """How to make a kind of call once more. `routine` is what the engine has prepared; it keeps `nbytes` of memory.
+    """How to make a kind of call once more. `routine` is what the engine has prepared.
 
     It has an `outcome` if `again` is `routine.again(outcome)`.
     """
@@ -107,7 +104,6 @@ class Entry(NamedTuple):
     again: Again
     shortcut: Shortcut | None = None
     routine: Any = None
-    nbytes: int = 0
     outcome: Outcome | None = None
 
 
@@ -133,7 +129,8 @@ class CallCache:
 
     def __init__(self, first: Callable[..., Any], prepare: Callable[..., Entry], progress: Progress):
         self.entries: dict[Hashable, Entry] = {}
-        self._first, self._prepare, self._nbytes = first, prepare, 0
+        self._first = first
+        self._prepare = prepare
         self._recent: list[Any] = [None] * RECENT
         state = self._recent, self._by_key, np.ndarray, progress.under_way, progress.observers, np.integer, COUNTS
         self.call = native.bound("call", *state) or (lambda *given, **named: self._by_key((), given, named))
@@ -185,16 +182,14 @@ class CallCache:
         return [result, *routine.templates(shortcut)], (ctypes.addressof(shortcut), again, entry, key)
 
     def remember(self, key: Hashable, entry: Entry) -> None:
-        if len(self.entries) >= REMEMBERED or self._nbytes > KEPT_BYTES:
+        if len(self.entries) >= REMEMBERED:
             self.clear()
         if key is not None:
             self.entries[key] = entry
-            self._nbytes += entry.nbytes
 
     def clear(self) -> None:
         self.entries.clear()
         self._recent[:] = [None] * RECENT
-        self._nbytes = 0
 
 
 def _resume(routine: Any, *arguments: Any) -> Any:
