@@ -43,24 +43,32 @@ def _with_stem(encoder: Encoder, embeddings: Layers) -> Encoder:
     return replace(encoder, stem={**embeddings, "norm": encoder.norm(), **dropout(encoder.after_mlp)})
 
 
-def bert_encoder(config: Settings) -> Encoder:
-    """Read BERT's settings. It takes (batch, length) ids, or a tuple of those and their token types."""
+def _with_head(
+    config: Settings, encoder: Encoder, head: Head, classes: int, *, for_words: str, for_tags: float, pool: Layers
+) -> Sequential:
+    """Build an encoder with one of its heads.
+
+    `for_words` is the activation before the head for masked words, and `for_tags` the dropout before that for tags.
+    The layers of `pool` stand before the head for classes.
+    """
+    if head is Head.MASKED_WORDS:
+        return encoder.for_words(config, encoder.transform(for_words))
+    if head is not Head.CLASSES:
+        return encoder.for_positions(head, classes, dropout(for_tags, "thin"))
+    return encoder.for_classes(classes, pool)
+
+
+def _bert(config: Settings, head: Head, classes: int) -> Sequential:
+    """Build a BERT. It takes (batch, length) ids, or a tuple of those and their token types."""
     encoder = _blocks(config)
     width, start = encoder.width, encoder.start
     words = table_of_words(config, width, start, 30522, 0)
     embed = WordsAndTypes(words, Embedding(config.size("type_vocab_size", 2), width, start))
     positions = LearnedPositions(config.size("max_position_embeddings", 512), width, start)._counting_padding()
-    return _with_stem(encoder, {"embed": embed, "positions": positions})
-
-
-def _bert(config: Settings, head: Head, classes: int) -> Sequential:
-    encoder = bert_encoder(config)
+    encoder = _with_stem(encoder, {"embed": embed, "positions": positions})
     dropped = config.dropout("classifier_dropout", encoder.after_mlp)
-    if head is Head.MASKED_WORDS:
-        return encoder.for_words(config, encoder.transform(encoder.activation))
-    if head is not Head.CLASSES:
-        return encoder.for_positions(head, classes, dropout(dropped, "thin"))
-    return encoder.for_classes(classes, {"dense": encoder.dense("tanh"), **dropout(dropped)})
+    pool: Layers = {"dense": encoder.dense("tanh"), **dropout(dropped)}
+    return _with_head(config, encoder, head, classes, for_words=encoder.activation, for_tags=dropped, pool=pool)
 
 
 def _body_names(model: str) -> Names:
@@ -112,8 +120,8 @@ BERT = Family(
 # RoBERTa and XLM-R.
 
 
-def roberta_encoder(config: Settings) -> Encoder:
-    """Read RoBERTa's settings. Its rows of positions up to the id of the padding serve no text."""
+def _roberta(config: Settings, head: Head, classes: int) -> Sequential:
+    """Build a RoBERTa. Its rows of positions up to the id of the padding serve no text."""
     encoder = _blocks(config)
     width, start = encoder.width, encoder.start
     words, rows = table_of_words(config, width, start, 50265, 1), config.size("max_position_embeddings", 512)
@@ -122,19 +130,10 @@ def roberta_encoder(config: Settings) -> Encoder:
     types = Embedding(config.size("type_vocab_size", 2), width, start)
     embed = CountedWords(words, types, Embedding(rows, width, start, words.padding))
     config.taken["positions of a text"] = embed.longest
-    return _with_stem(encoder, {"embed": embed})
-
-
-def _roberta(config: Settings, head: Head, classes: int) -> Sequential:
-    encoder = roberta_encoder(config)
+    encoder = _with_stem(encoder, {"embed": embed})
     dropped = config.dropout("classifier_dropout", encoder.after_mlp)
-    if head is Head.MASKED_WORDS:
-        return encoder.for_words(config, encoder.transform("gelu_exact"))
-    if head is not Head.CLASSES:
-        return encoder.for_positions(head, classes, dropout(dropped, "thin"))
-    return encoder.for_classes(
-        classes, {**dropout(dropped, "thin"), "dense": encoder.dense("tanh"), **dropout(dropped)}
-    )
+    pool: Layers = {**dropout(dropped, "thin"), "dense": encoder.dense("tanh"), **dropout(dropped)}
+    return _with_head(config, encoder, head, classes, for_words="gelu_exact", for_tags=dropped, pool=pool)
 
 
 ROBERTA_NAMES = {
@@ -165,8 +164,8 @@ XLM_ROBERTA = ROBERTA._replace(title="XLM-R", architectures=text_architectures("
 # DistilBERT.
 
 
-def distilbert_encoder(config: Settings) -> Encoder:
-    """Read DistilBERT's settings."""
+def _distilbert(config: Settings, head: Head, classes: int) -> Sequential:
+    """Build a DistilBERT."""
     width, start = config.size("dim", 768), normal(config.number("initializer_range", 0.02))
     encoder = Encoder(
         width=width,
@@ -181,16 +180,12 @@ def distilbert_encoder(config: Settings) -> Encoder:
     )
     embed = Words(table_of_words(config, width, start, 30522, 0))
     positions = LearnedPositions(config.size("max_position_embeddings", 512), width, start)._counting_padding()
-    return _with_stem(encoder, {"embed": embed, "positions": positions})
-
-
-def _distilbert(config: Settings, head: Head, classes: int) -> Sequential:
-    encoder, dropped = distilbert_encoder(config), config.dropout("seq_classif_dropout", 0.2)
-    if head is Head.MASKED_WORDS:
-        return encoder.for_words(config, encoder.transform(encoder.activation))
-    if head is not Head.CLASSES:
-        return encoder.for_positions(head, classes, dropout(encoder.after_mlp, "thin"))
-    return encoder.for_classes(classes, {"dense": encoder.dense("relu"), **dropout(dropped)})
+    encoder = _with_stem(encoder, {"embed": embed, "positions": positions})
+    dropped = config.dropout("seq_classif_dropout", 0.2)
+    pool: Layers = {"dense": encoder.dense("relu"), **dropout(dropped)}
+    return _with_head(
+        config, encoder, head, classes, for_words=encoder.activation, for_tags=encoder.after_mlp, pool=pool
+    )
 
 
 DISTILBERT_NAMES = {
