@@ -71,14 +71,11 @@ ATTENTION_RENAMED = (
 # ViT.
 
 
-def vit_encoder(config: Settings) -> Encoder:
-    """Read ViT's settings. It takes (batch, height, width, 3) images."""
-    hidden, dropped = config.size("intermediate_size", 3072), config.dropout("hidden_dropout_prob", 0.0)
-    return Encoder(**_shared(config, 16, 1e-12), hidden=hidden, after_attention=dropped, after_mlp=dropped)
-
-
 def _vit(config: Settings, head: Head, classes: int) -> Sequential:
-    return vit_encoder(config).for_classes(classes, {})
+    """Build a ViT. It takes (batch, height, width, 3) images."""
+    hidden, dropped = config.size("intermediate_size", 3072), config.dropout("hidden_dropout_prob", 0.0)
+    encoder = Encoder(**_shared(config, 16, 1e-12), hidden=hidden, after_attention=dropped, after_mlp=dropped)
+    return encoder.for_classes(classes, {})
 
 
 VIT_NAMES = _body_names(
@@ -107,20 +104,15 @@ VIT = Family(
 # DINOv2.
 
 
-def dinov2_encoder(config: Settings) -> Encoder:
-    """Read DINOv2's settings."""
+def _dinov2(config: Settings, head: Head, classes: int) -> Sequential:
+    """Build a DINOv2."""
     config.leave_out("stochastic depth", "drop_path_rate", 0.0)
     shared = _shared(config, 14, 1e-6)
     if not (hidden := int(shared["width"] * config.number("mlp_ratio", 4))):
         config.refuse("mlp_ratio", "at least 1 / hidden_size")
     encoder = Encoder(**shared, hidden=hidden, scale=config.number("layerscale_value", 1.0))
-    if not config.flag("use_swiglu_ffn", False):
-        return encoder
-    return replace(encoder, gated=True, activation="silu", hidden=(2 * hidden // 3 + 7) // 8 * 8)
-
-
-def _dinov2(config: Settings, head: Head, classes: int) -> Sequential:
-    encoder = dinov2_encoder(config)
+    if config.flag("use_swiglu_ffn", False):
+        encoder = replace(encoder, gated=True, activation="silu", hidden=(2 * hidden // 3 + 7) // 8 * 8)
     return Sequential(**encoder.body(), pool=FirstAndMean(), head=Linear(2 * encoder.width, classes, encoder.start))
 
 
