@@ -1,7 +1,6 @@
 """A network back into a folder that transformers loads, or its adapters into one for PEFT, one tensor at a time."""
 
 import json
-import math
 import os
 import re
 from collections import ChainMap
@@ -57,7 +56,7 @@ from mpitrain.models.published.names import Stored, look_up, same
 from mpitrain.models.published.resnet import TIMM_RESNET
 from mpitrain.models.published.source import Published
 from mpitrain.models.published.stems import resized_positions
-from mpitrain.nn.boxes import BLOCK
+from mpitrain.models.published.vocabulary import row_blocks
 from mpitrain.nn.container import joined, leaves
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layers.experts import MixtureOfExperts
@@ -359,9 +358,7 @@ class _Tensors:
         layer, _, own = name.rpartition(".")
         adapter = self._adapters.get(name)
         if not (adapter or stored.axes or len(shape) < 2):  # as the tables of tokens, which are the largest
-            step = max(1, BLOCK // math.prod(shape[1:]))
-            for start in range(0, shape[0], step):
-                box = (slice(start, min(start + step, shape[0])), *(slice(0, side) for side in shape[1:]))
+            for box in row_blocks(shape):
                 yield stored.names[0], np.asarray(self._weights[name][box], np.float32)
             return
         array = self._whole(name)

@@ -54,9 +54,8 @@ class Stored(NamedTuple):
         yield from zip(self.names, np.split(stack, ends[:-1]), strict=True)
 
     def _ours_by_theirs(self, dimensions: int) -> list[int]:
-        if not self.axes:
-            return list(range(dimensions))
-        return [self.axes.index(axis) for axis in range(dimensions - self.axes.count(None))]
+        axes = self.axes or tuple(range(dimensions))
+        return [axes.index(axis) for axis in range(dimensions - axes.count(None))]
 
 
 Names = Mapping[str, Stored]

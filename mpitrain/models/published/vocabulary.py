@@ -16,7 +16,7 @@ def are_equal(one: Any, other: Any) -> bool:
         return one is other
     return all(
         np.array_equal(np.asarray(one[box], np.float32), np.asarray(other[box], np.float32))
-        for box in _blocks(one.shape)
+        for box in row_blocks(one.shape)
     )
 
 
@@ -46,11 +46,12 @@ class GrownTable:
 
     @cached_property
     def _mean(self) -> np.ndarray:
-        sums = [np.asarray(self._table[box], np.float64).sum(axis=0) for box in _blocks(self._table.shape)]
+        sums = [np.asarray(self._table[box], np.float64).sum(axis=0) for box in row_blocks(self._table.shape)]
         return np.asarray(np.sum(sums, axis=0) / self._table.shape[0], np.float32)
 
 
-def _blocks(shape: tuple[int, ...]) -> Iterator[Box]:
+def row_blocks(shape: tuple[int, ...]) -> Iterator[Box]:
+    """Yield boxes of whole rows that cover an array of this `shape`, each of about `BLOCK` numbers."""
     step = max(1, BLOCK // math.prod(shape[1:]))
     for start in range(0, shape[0], step):
         yield (slice(start, min(start + step, shape[0])), *(slice(0, side) for side in shape[1:]))
