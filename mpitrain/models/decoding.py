@@ -49,7 +49,6 @@ class Continuation:
     seen: list[int]
     generator: np.random.Generator
     whole: list[int]  # also the tokens that the model has forgotten
-    prompt_length: int
     drawn: list[int] = field(default_factory=list)
     cache: KeyValueCache = field(default_factory=KeyValueCache)
 
@@ -107,7 +106,7 @@ class Sampler:
         text = self._begin(0, ids)
         while True:
             self._step([text])
-            yield text.drawn.pop()
+            yield text.drawn[-1]
 
     def answers(
         self, prompts: Iterable[tuple[int, Sequence[int]]], most: int, ends: Collection[int]
@@ -134,7 +133,7 @@ class Sampler:
         if not len(ids):
             raise UsageError("generate: the prompt has no tokens, expected one or more")
         generator = np.random.default_rng([self._seed, number] if number else self._seed)
-        return Continuation(number, list(ids)[-(self.longest or 0) :], generator, list(map(int, ids)), len(ids))
+        return Continuation(number, list(ids)[-(self.longest or 0) :], generator, list(map(int, ids)))
 
     def _step(self, texts: Sequence[Continuation]) -> None:
         """Draw one more token for each text."""
@@ -155,7 +154,7 @@ class Sampler:
             raise_bad_index()
         for text, logits in zip(texts, to_host(x[0]), strict=True):
             text.cache.length = len(text.seen)
-            token = self._choice.next_token(logits, text.whole, len(text.whole) - text.prompt_length, text.generator)
+            token = self._choice.next_token(logits, text.whole, len(text.drawn), text.generator)
             for tokens in (text.drawn, text.seen, text.whole):
                 tokens.append(token)
 
