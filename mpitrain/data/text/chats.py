@@ -31,7 +31,7 @@ from mpitrain.data.text.chat_records import ChatColumns, as_in_json, chat_of, wi
 from mpitrain.data.text.chat_template import Chat, ChatTemplate, Remark, Sample, plain_sample
 from mpitrain.data.text.corpus import identity_of, join_scratch
 from mpitrain.data.text.sandbox import BadChat
-from mpitrain.data.text.sequences import MOST_REMARKS, Sequences, split
+from mpitrain.data.text.sequences import MOST_REMARKS, Sequences, columns_in_options, split
 from mpitrain.data.text.tokenizer import ModelTokenizer, tokenizer_for
 from mpitrain.data.text.whole_text import longest_text
 from mpitrain.data.wording import counted, find_name, listed
@@ -65,15 +65,11 @@ def chat_columns(table: "Table") -> ChatColumns | None:
     request, schema = table.request, table.request.schema
     if schema is not None and not schema.dialogue:
         return None
-    inputs, targets = (
-        table.resolved("--inputs", request.options.inputs),
-        table.resolved("--target", request.options.target),
-    )
+    inputs, targets, ignored = columns_in_options(table)
     if schema is not None and not inputs and not targets:
         known = schema.column_names, list(schema.targets)
         if all(table.has(name) for names in known for name in names):
             inputs, targets = ([find_name(name, table.names) or name for name in names] for names in known)
-    ignored = table.resolved("--ignore", request.options.ignore)
     names = [name for name in table.names if name and name not in ignored]
     if len(targets) > 1 or len(inputs) > 1 + len(targets):
         raise UsageError(

@@ -24,6 +24,7 @@ from mpitrain.data.text.sequences import (
     BadRow,
     Remark,
     Sequences,
+    columns_in_options,
     identity_of_table,
     pieces_of,
     spans_of,
@@ -67,9 +68,7 @@ def _preference_columns(table: "Table", wanted: bool) -> list[ChatColumns]:
     request, schema = table.request, table.request.schema
     if request.task and not wanted:
         return []
-    inputs = table.resolved("--inputs", request.options.inputs)
-    answers = table.resolved("--target", request.options.target)
-    ignored = table.resolved("--ignore", request.options.ignore)
+    inputs, answers, ignored = columns_in_options(table)
     names = [name for name in table.names if name and name not in ignored]
     for usual in (schema.targets if schema else (), ("chosen", "rejected")):
         if not answers and all(found := [find_name(name, names) for name in usual]):

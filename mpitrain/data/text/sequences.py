@@ -52,6 +52,16 @@ def pieces_of(table: "Table", names: Sequence[str]) -> list[Piece]:
     return [Piece(partial(rows, one, task), bool(held)) for one, held in table.files for task in range(one.tasks)]
 
 
+def columns_in_options(table: "Table") -> tuple[list[str], list[str], list[str]]:
+    """Return the columns of a table that --inputs, --target and --ignore name."""
+    options = table.request.options
+    return (
+        table.resolved("--inputs", options.inputs),
+        table.resolved("--target", options.target),
+        table.resolved("--ignore", options.ignore),
+    )
+
+
 def identity_of_table(table: "Table") -> list[Any]:
     """Return what stands for the way in which a table is read, in the key of a cache entry."""
     options = table.request.options

@@ -33,6 +33,7 @@ from mpitrain.data.text.sequences import (
     Piece,
     Remark,
     Sequences,
+    columns_in_options,
     identity_of_table,
     pieces_of,
     spans_of,
@@ -73,9 +74,7 @@ class TaggedTexts(Sequences):
 def _tag_columns(table: "Table") -> list[str]:
     """Return the columns of a table that have lists of words and of tags; none if it has no such."""
     request, schema = table.request, table.request.schema
-    words = table.resolved("--inputs", request.options.inputs)
-    tags = table.resolved("--target", request.options.target)
-    ignored = table.resolved("--ignore", request.options.ignore)
+    words, tags, ignored = columns_in_options(table)
     known = [schema.column_names, schema.targets] if schema else [(), ()]
     words, tags = (
         given or [found for name in (*run, *usual) if (found := find_name(name, table.names)) and found not in ignored]
