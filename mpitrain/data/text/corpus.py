@@ -406,10 +406,11 @@ def padded(request: Request, ids: np.ndarray, spans: Rows, tokenizer: Bytes, lon
     if longest > length:
         remedy = "" if schema else "; --sequence sets the length"
         request.note(f"texts are cut after {length:,} {tokenizer.unit} (the longest has {longest:,}){remedy}")
-    return Converted(spans, partial(_padded, ids, length, tokenizer.vocabulary or 256))
+    return Converted(spans, partial(padded_rows, ids, length, tokenizer.vocabulary or 256))
 
 
-def _padded(ids: np.ndarray, length: int, filler: int, spans: np.ndarray) -> np.ndarray:
+def padded_rows(ids: np.ndarray, length: int, filler: int, spans: np.ndarray) -> np.ndarray:
+    """Return the `ids` at `spans` (n, 2) as (n, length): each row is cut, or filled up on the right."""
     rows = np.full((len(spans), length), filler, np.int64)
     for row, (start, stop) in zip(rows, spans.astype(np.int64).tolist(), strict=True):
         row[: stop - start] = ids[start : min(stop, start + length)]

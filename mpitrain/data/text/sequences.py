@@ -18,7 +18,7 @@ from mpitrain.data.loading.request import Request
 from mpitrain.data.samples.protocols import Rows, RowSamples, SampleKind, in_files
 from mpitrain.data.samples.report import Report
 from mpitrain.data.samples.schema import Schema
-from mpitrain.data.text.corpus import join_scratch
+from mpitrain.data.text.corpus import join_scratch, padded_rows
 from mpitrain.data.wording import counted
 from mpitrain.errors import UsageError
 
@@ -187,10 +187,7 @@ class Sequences(RowSamples):
 
     def _padded(self, spans: np.ndarray, padding: int, length: int) -> np.ndarray:
         """Return the sequences at `spans` (n, 2) as (n, length)."""
-        rows = np.full((len(spans), length), padding, np.int64)
-        for row, (start, stop) in zip(rows, spans.tolist(), strict=True):
-            row[: stop - start] = self.tokens[start:stop]
-        return rows
+        return padded_rows(self.tokens, length, padding, spans)
 
     def _mask(self, spans: np.ndarray) -> np.ndarray:
         """Return True at the real positions of the sequences at `spans` (n, 2)."""
