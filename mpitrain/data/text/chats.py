@@ -30,7 +30,7 @@ from mpitrain.data.text.chat_checks import checked
 from mpitrain.data.text.chat_records import ChatColumns, as_in_json, chat_of, with_plain_line_ends
 from mpitrain.data.text.chat_template import Chat, ChatTemplate, Remark, Sample, plain_sample
 from mpitrain.data.text.corpus import identity_of, join_scratch
-from mpitrain.data.text.sandbox import BadChat
+from mpitrain.data.text.sandbox import BadChat, reason_of
 from mpitrain.data.text.sequences import MOST_REMARKS, Sequences, columns_in_options, split
 from mpitrain.data.text.tokenizer import ModelTokenizer, tokenizer_for
 from mpitrain.data.text.whole_text import longest_text
@@ -244,8 +244,7 @@ def _tokenize(
                             found["samples"] += 1
                             added = min(added, len(ids) - sum(len(one["content"]) for one in chat.messages))
                 except (BadChat, RecursionError) as fault:
-                    why = fault if isinstance(fault, BadChat) else "brackets are nested too deeply"
-                    raise UsageError(f"{source.path}: {place()}: {why}; fix or remove it") from None
+                    raise UsageError(f"{source.path}: {place()}: {reason_of(fault)}; fix or remove it") from None
                 if before < FORESEEN_BY <= found["samples"] and added > 4 * LONGEST:
                     rows = sum(source.most_rows(task) for source, task, _ in tasks)
                     check_room(request.path, 4 * int(added) * rows, on_disk=True, what="the text of the chats")

@@ -19,7 +19,7 @@ from mpitrain.data.samples.table_keys import Column
 from mpitrain.data.text.chat_records import ChatColumns
 from mpitrain.data.text.chats import LONGEST, ChatEncoder, for_chats
 from mpitrain.data.text.corpus import identity_of
-from mpitrain.data.text.sandbox import BadChat
+from mpitrain.data.text.sandbox import BadChat, reason_of
 from mpitrain.data.text.sequences import (
     BadRow,
     Remark,
@@ -112,8 +112,7 @@ def read_preferences(table: "Table", is_wanted: bool) -> Preferences | None:
             for chat in chats:
                 found += list(encoder.samples(chat._replace(answers=chat.answers[-1:]), remark))[-1:]
         except (BadChat, RecursionError) as fault:
-            why = fault if isinstance(fault, BadChat) else "brackets are nested too deeply"
-            raise BadRow(f"{why}; fix or remove it") from None
+            raise BadRow(f"{reason_of(fault)}; fix or remove it") from None
         if len(found) < 2 or not all(learnt[1:].any() for _, learnt in found):
             remark("without a prompt and two answers left out")
             return

@@ -22,7 +22,7 @@ from mpitrain.data.samples.schema import Schema
 from mpitrain.data.text.chat_checks import checked
 from mpitrain.data.text.chat_records import EXAMPLE, ChatColumns, chat_of, shown
 from mpitrain.data.text.chat_template import Chat, ChatTemplate, Remark, plain_prompt, turn
-from mpitrain.data.text.sandbox import BadChat
+from mpitrain.data.text.sandbox import BadChat, reason_of
 from mpitrain.data.text.tokenizer import Bytes, ModelTokenizer, Tokenizer, definition_of, tokenizer_of
 from mpitrain.data.wording import find_name
 from mpitrain.errors import UsageError
@@ -91,8 +91,7 @@ class Prompting:
         try:
             ids = self._ids(record, remark)
         except (BadChat, RecursionError) as fault:
-            why = fault if isinstance(fault, BadChat) else "brackets are nested too deeply"
-            raise UsageError(f"{where}: {why}") from None
+            raise UsageError(f"{where}: {reason_of(fault)}") from None
         except UsageError as error:
             raise UsageError(f"{where}: {error}") from None
         if not ids or 0 < self.schema.vocabulary <= max(ids):

@@ -51,6 +51,11 @@ class BadChat(Exception):
     """What is wrong with one chat. Whoever catches it knows the file and the line."""
 
 
+def reason_of(fault: BadChat | RecursionError) -> str:
+    """Return what is wrong with a chat whose reading has raised this error."""
+    return str(fault) if isinstance(fault, BadChat) else "brackets are nested too deeply"
+
+
 class Rendered(NamedTuple):
     """The text of a chat, and where each part begins and ends that the template marks as `generation`."""
 
