@@ -6,6 +6,7 @@ differ are computed from the size: shapes such as (len(x), 16), and arrays such 
 
 import hashlib
 from collections.abc import Mapping, Sequence
+from itertools import zip_longest
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -86,9 +87,7 @@ def model_of(
     joined = OnnxGraph("batch/")
     joined.nodes = [Node("Shape", [next(iter(inputs))], ["samples"], {"end": 1}, "")]
     joined.nodes.append(Node("Squeeze", ["samples"], ["batch"], {}, ""))
-    for one, other in zip([*small.nodes, None], [*large.nodes, None], strict=False):
-        if one is None and other is None:
-            break
+    for one, other in zip_longest(small.nodes, large.nodes):
         if one is None or other is None or _outline(one) != _outline(other):
             raise UsageError(
                 f"{(other or large.nodes[-1]).line}: the model does other steps for a batch of another size, "
