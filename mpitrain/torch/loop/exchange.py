@@ -187,8 +187,7 @@ class StrategyExchange:
             self.exchanged: Exchanged = self.strategy.step(self.rate)[0]
 
     def _publish(self) -> None:
-        for name, parameter in self.vectors.parameters.items():
-            parameter.detach().copy_(self._values[name])
+        pack(self.vectors.parameters, self._values)
 
     def state(self) -> dict[str, np.ndarray]:
         """Return what the strategy keeps from step to step."""

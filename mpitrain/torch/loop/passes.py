@@ -467,10 +467,10 @@ class TorchPasses:
         pack(vectors.views(mean), own)
         self._world.allreduce(mean, "mean")
         try:
-            _copy_into(numbers, vectors.views(mean))
+            pack(numbers, vectors.views(mean))
             yield
         finally:
-            _copy_into(numbers, own)
+            pack(numbers, own)
 
     def sections(self) -> dict[str, Section]:
         """Return what a checkpoint keeps of the passes."""
@@ -556,11 +556,6 @@ class TorchPasses:
         for name, one in self._parameters.items():
             if one.grad is not None:
                 raise UsageError(f"{name} has a gradient from loss.backward(), expected step.backward(loss) instead")
-
-
-def _copy_into(tensors: Tensors, values: Tensors) -> None:
-    for key, tensor in tensors.items():
-        tensor.copy_(values[key])
 
 
 def _multiply(gradients: Tensors, factor: float) -> None:
