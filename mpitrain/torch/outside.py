@@ -10,7 +10,7 @@ import signal
 import sys
 from collections.abc import Callable
 from functools import cache
-from typing import Any, NoReturn
+from typing import Any
 
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
@@ -71,13 +71,10 @@ def refuse_groups(rank_process: int) -> None:
     """Make this child of a rank end, and signal that rank, if it asks for a group of several processes."""
     meet = distributed_c10d.rendezvous
 
-    def refuse() -> NoReturn:
-        os.kill(rank_process, OWN_RANKS)
-        os._exit(2)
-
     def rendezvous(url: str, rank: int = -1, world_size: int = -1, **options: Any) -> Any:
         if world_size != 1:
-            refuse()
+            os.kill(rank_process, OWN_RANKS)
+            os._exit(2)
         return meet(url, rank, world_size, **options)
 
     distributed_c10d.rendezvous = rendezvous

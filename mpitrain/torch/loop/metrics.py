@@ -17,7 +17,6 @@ from mpitrain.torch.loop.passes import TorchPasses
 from mpitrain.training.loop.display import EpochEnd, display
 from mpitrain.training.loop.hooks import without_nan
 from mpitrain.training.loop.replica_steps import ReplicaSteps
-from mpitrain.training.loop.signals import Cargo
 from mpitrain.training.loop.steps import EpochTotals
 from mpitrain.training.loop.time_shares import PARTS, TOGETHER, TimeShares
 from mpitrain.training.loop.timeline import Timeline
@@ -45,18 +44,17 @@ class LoopMetrics:
 
     def begin(self, step: int, last: int, steps_an_epoch: int, progress: str, passes: TorchPasses | None) -> None:
         """Prepare for the steps from `step` on. Collective."""
-        are_apart = passes is not None and not passes.has_one_model  # then each replica has its own losses
+        self._are_apart = passes is not None and not passes.has_one_model  # then each replica has its own losses
         world, epochs = self._world, last // steps_an_epoch
         self._step = step
         self._steps_an_epoch = steps_an_epoch
-        self._are_apart = are_apart
-        self._replica_steps = ReplicaSteps(world, 1, step, steps_an_epoch, CLASSES.score, self._report_step)
-        if are_apart and world.rank > 0:
+        self.replica_steps = ReplicaSteps(world, 1, step, steps_an_epoch, CLASSES.score, self._report_step)
+        if self._are_apart and world.rank > 0:
             self._totals = EpochTotals(seconds=self._totals.seconds)
         left = max(1, epochs - step // steps_an_epoch)
         timeline = Timeline([world], self._files.timeline if world.rank == 0 else None, left)
         self._at_the_end.callback(timeline.close)
-        self._shares = TimeShares(world, TOGETHER if are_apart else PARTS, timeline, sees_data=passes is not None)
+        self._shares = TimeShares(world, TOGETHER if self._are_apart else PARTS, timeline, sees_data=passes is not None)
         self._screen = self._at_the_end.enter_context(closing(display(world, progress, epochs, last, CLASSES.score)))
 
     def log(self, values: Mapping[str, Any]) -> None:
@@ -90,14 +88,10 @@ class LoopMetrics:
         self._totals = self._totals if at else EpochTotals()
         self._totals.add(done if math.isfinite(loss) else done._replace(loss=0.0, targets=0))
         ends_epoch = at + 1 == self._steps_an_epoch
-        report = self._replica_steps.add if self._are_apart else self._report_step
+        report = self.replica_steps.add if self._are_apart else self._report_step
         report(done, ({"lr": lr} | logged, {} if ends_epoch else held_out))
         if ends_epoch:
             self._add_epoch(done, held_out)
-
-    def cargo(self) -> Cargo:
-        """Return the losses that are yet to be summed over the replicas, for a question."""
-        return self._replica_steps.cargo()
 
     def _report_step(self, done: StepDone, notes: tuple[Mapping[str, Any], Mapping[str, float]]) -> None:
         """Write and show a step, with this rank's `notes`: the values of the step, and those of an evaluation."""
@@ -132,7 +126,7 @@ class LoopMetrics:
         """Return the totals of all replicas, after all steps so far are reported. Collective."""
         if not self._are_apart:
             return self._totals
-        self._replica_steps.resolve(self._step)
+        self.replica_steps.resolve(self._step)
         return self._totals.over(self._world, 1, has_modules=False)
 
     def state(self) -> dict[str, Any]:

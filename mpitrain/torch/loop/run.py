@@ -269,7 +269,7 @@ class TorchRun:
         record_calls(world, self._folder)
         self.metrics.begin(self.step, self._last, self.steps_an_epoch, output.progress, passes)
         at_the_end.callback(self.metrics.close)
-        self._questions = Questions(world, self.metrics.cargo)
+        self._questions = Questions(world, self.metrics.replica_steps.cargo)
         self._life = RunLife(self, self._folder, signals, every(output.save_every), output.keep, self.steps_an_epoch)
         self._frozen = FrozenWeights(world, self.objects, self._folder, set(self.notes.get("frozen", ())))
         self._checks = StateChecks(self._life, self.objects, None if passes is None else passes.has_one_model)
