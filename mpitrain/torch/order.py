@@ -10,6 +10,7 @@ NCCL has the same order, since its callbacks run at once. PyTorch's hooks for Po
 
 import threading
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial, wraps
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -17,11 +18,12 @@ from weakref import WeakKeyDictionary
 import torch
 
 
+@dataclass(eq=False)
 class Turn:
     """The collectives of the program, or of one callback. The next of them begins after the `last`, if there is one."""
 
-    def __init__(self, last: Any = None):
-        self.last, self.is_open = last, True
+    last: Any = None
+    is_open: bool = True
 
     @property
     def begun(self) -> bool:

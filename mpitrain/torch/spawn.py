@@ -24,6 +24,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, wait
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from functools import partial
 from importlib import import_module
 from modulefinder import ModuleFinder
@@ -369,11 +370,11 @@ def _refuse_own_ranks() -> None:
     child_start.get_preparation_data = lambda name: {**prepare(name), "mpitrain": guard}
 
 
+@dataclass
 class _Guard:
     """Calls `refuse_groups` in the child that unpickles it."""
 
-    def __init__(self, rank_process: int):
-        self.rank_process = rank_process
+    rank_process: int
 
     def __reduce__(self) -> tuple[Any, ...]:
         return outside.refuse_groups, (self.rank_process,)
