@@ -6,6 +6,7 @@ to `check_room`, or step by step to a `Budget`.
 """
 
 import os
+from functools import cached_property
 from pathlib import Path
 
 from mpitrain.errors import UsageError
@@ -38,25 +39,24 @@ class Budget:
         self.path, self.on_disk, self.what = path, on_disk, what
         self.spent = 0
         self._most = max(ROOM_ON_DISK if on_disk else ROOM, allowed_bytes())
-        self._size: int | None = None  # of the files; a folder may have many, so it is found only when needed
         self._stretch_start = 0, 0.0  # what was spent, and the share of the file that was read
 
+    @cached_property
     def _file_size(self) -> int:
-        if self._size is None:
-            files = self.path.rglob("*") if self.path.is_dir() else [self.path]
-            self._size = sum(file.stat().st_size for file in files if file.is_file())
-        return self._size
+        """The bytes of all files. A folder may have many, so they are found only when needed."""
+        files = self.path.rglob("*") if self.path.is_dir() else [self.path]
+        return sum(file.stat().st_size for file in files if file.is_file())
 
     def has_room(self, nbytes: float) -> bool:
         """Return whether so many bytes fit beside those that are spent."""
-        return self.spent + nbytes <= self._most or self.spent + nbytes <= TIMES * self._file_size()
+        return self.spent + nbytes <= self._most or self.spent + nbytes <= TIMES * self._file_size
 
     def check(self, nbytes: float, what: str = "") -> None:
         """Raise `UsageError` unless so many bytes fit beside those that are spent."""
         if not self.has_room(nbytes):
             need = f"{what or self.what} would take".lstrip()
             raise UsageError(
-                f"{self.path}: {need} more than {max(self._most, TIMES * self._file_size()) >> 20} MiB"
+                f"{self.path}: {need} more than {max(self._most, TIMES * self._file_size) >> 20} MiB"
                 f"{'' if self.on_disk else ' of memory'}, expected at most {TIMES} times the file's size; if it is the "
                 f"right file, set {MAX_MIB} to the MiB that it may take"
             )
@@ -71,7 +71,7 @@ class Budget:
         self.spent += nbytes
         spent_before, share_before = self._stretch_start
         if self.spent - spent_before >= STRETCH and share > share_before:
-            if self.spent > TIMES * share * self._file_size():
+            if self.spent > TIMES * share * self._file_size:
                 self.check((self.spent - spent_before) * (1 - share) / (share - share_before))
             self._stretch_start = self.spent, share
 
