@@ -131,8 +131,7 @@ def mapped(file: BinaryIO) -> np.ndarray:
     nbytes = file.seek(0, 2)
     if nbytes < LENGTH:
         raise DamagedTensors(f"only {nbytes} bytes, expected {EXPECTED}", AGAIN)
-    content = releasable(np.memmap(file, np.uint8, "r"))
-    return content
+    return releasable(np.memmap(file, np.uint8, "r"))
 
 
 def tensors_in(

@@ -159,8 +159,7 @@ class ModelTokenizer(Tokenizer):
         self.settings += repr((self.special, self.named))
 
     def _id(self, token: str) -> int | None:
-        number: int | None = self._tokenizer.token_to_id(token.encode(errors="replace").decode())
-        return number
+        return self._tokenizer.token_to_id(token.encode(errors="replace").decode())
 
     def id_of(self, name: str) -> int:
         """Return the id of a special token such as "mask_token". Raise `UsageError` if there is none."""
