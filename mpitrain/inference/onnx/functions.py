@@ -484,6 +484,14 @@ def _custom_gradient(function: Any) -> None:
 
 RULES.update((function, _written(emit)) for function, emit in _WRITTEN.items())
 RULES.update((function, _defined(definition)) for function, definition in _DEFINED.items())
-RULES.update({np.where: _choose, np.remainder: _remainder, np.floor_divide: _floor_divide})
-RULES.update({np.zeros_like: _filled_like(0), np.empty_like: _filled_like(0), np.ones_like: _filled_like(1)})
-RULES[functions.custom_gradient] = _custom_gradient
+RULES.update(
+    {
+        np.where: _choose,
+        np.remainder: _remainder,
+        np.floor_divide: _floor_divide,
+        np.zeros_like: _filled_like(0),
+        np.empty_like: _filled_like(0),
+        np.ones_like: _filled_like(1),
+        functions.custom_gradient: _custom_gradient,
+    }
+)

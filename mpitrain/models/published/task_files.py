@@ -38,8 +38,13 @@ def vector_files(files: Files, model: "Pretrained", schema: Schema | None) -> Fi
 
 def letter_files(files: Files, model: "Pretrained", schema: Schema | None) -> Files:
     """Return the files of a model that transcribes: its feature extractor, and a tokenizer of its letters."""
-    settings = {"tokenizer_class": "Wav2Vec2CTCTokenizer", "processor_class": "Wav2Vec2Processor"}
-    settings |= {"pad_token": BLANK, "unk_token": UNKNOWN, "word_delimiter_token": SPACE}
+    settings = {
+        "tokenizer_class": "Wav2Vec2CTCTokenizer",
+        "processor_class": "Wav2Vec2Processor",
+        "pad_token": BLANK,
+        "unk_token": UNKNOWN,
+        "word_delimiter_token": SPACE,
+    }
     letters = {letter: number for number, letter in enumerate(model.classes)}
     return {PROCESSOR: files[PROCESSOR], TOKENIZER_CONFIG: as_json(settings), "vocab.json": as_json(letters)}
 

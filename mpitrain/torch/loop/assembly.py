@@ -59,8 +59,12 @@ def assemble(
     """Make the passes of a run; the arguments are those of `State.steps`. Collective."""
     world, stored = run.world, run.stored_options
     shield(world, stops="a PyTorch loop cannot go on after faults; mpitrain.Trainer can")
-    numbers = {"workers": (workers, 0), "seed": (seed or 0, 0), "threads": (1 if threads is None else threads, 1)}
-    numbers["sync_steps"] = sync_steps, 0
+    numbers = {
+        "workers": (workers, 0),
+        "seed": (seed or 0, 0),
+        "threads": (1 if threads is None else threads, 1),
+        "sync_steps": (sync_steps, 0),
+    }
     agreed(world, lambda: PartReader(dataset, collate, 0))
     moved, notes = put_in_place({name: getattr(options, name) for name in EXCHANGING}, "torch")
     options = replace(options, **dict[str, Any](moved))
@@ -73,9 +77,14 @@ def assemble(
     options = replace(options, seed=int(seed), algorithm=full_name(options.algorithm))
     if threads is None and options.reproducible:
         threads = stored.get("threads") or 1
-    fixed = {name: getattr(options, name) for name in ("seed", "reproducible", "strategy", "topology", "compress")}
-    fixed |= {"global_batch": global_batch, "len(dataset)": len(dataset), "drop_last": bool(drop_last)}
-    fixed |= {"reproducible_parts": options.parts and int(options.parts), "sync_steps": int(sync_steps) or None}
+    fixed = {
+        **{name: getattr(options, name) for name in ("seed", "reproducible", "strategy", "topology", "compress")},
+        "global_batch": global_batch,
+        "len(dataset)": len(dataset),
+        "drop_last": bool(drop_last),
+        "reproducible_parts": options.parts and int(options.parts),
+        "sync_steps": int(sync_steps) or None,
+    }
     free = {"epochs": int(options.epochs or 1), "microbatches": int(options.microbatches or 1)}
     run.take_options(fixed, free | {"threads": threads and int(threads)})
     if len(dataset) < (least := global_batch if drop_last else 1):

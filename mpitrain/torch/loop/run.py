@@ -468,8 +468,12 @@ class TorchRun:
         state = share_of(world, sections, apart)
         if world.rank == 0:
             state["run"] = np.frombuffer(json.dumps(notes).encode(), np.uint8)
-        description = {"caller": "torch", "options": self._options, "objects": objects.lasting_description()}
-        description["settings"] = self._settings.stored
+        description = {
+            "caller": "torch",
+            "options": self._options,
+            "objects": objects.lasting_description(),
+            "settings": self._settings.stored,
+        }
         origin = Origin(
             self.step, world.size, blas_threads(), description, None, self._data.whole, "", self._arithmetic
         )
