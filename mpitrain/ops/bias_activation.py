@@ -71,20 +71,20 @@ def bias_activation(x: Array, bias: Array | None, activation: str, out: Array, s
         _round(steep, slope_tile)
 
 
-def activation_backward(kept: Array, dy: Array, activation: str, out: Array) -> None:
-    """out = dy f'(z), where `kept` is the slope if `keeps_slope` says so, else y. `out` may be `dy`."""
+def activation_backward(kept: Array, dy: Array, activation: str, out: Array) -> Array:
+    """Set out = dy f'(z), and return it. `kept` is the slope if `keeps_slope` says so, else y. `out` may be `dy`."""
     if namespace(dy) is not np:
         _backward_on_gpu(kept, dy, activation, out)
-        return
-    if kernels := compiled(halves=(kept, dy, out)):
-        kept, dy, out = for_kernel(kept.ravel()), for_kernel(dy.ravel()), for_kernel(out.ravel())
-        kernels.activation_backward(kept, dy, out, activation_number(activation))
-        return
-    backward = np.multiply if keeps_slope(activation) else _BACKWARDS[activation]
-    for kept_tile, dy_tile, out_tile in _tiles(None, kept, dy, out):
-        dx = _room(out_tile)
-        backward(widened(kept_tile), widened(dy_tile), out=dx)
-        _round(dx, out_tile)
+    elif kernels := compiled(halves=(kept, dy, out)):
+        vectors = for_kernel(kept.ravel()), for_kernel(dy.ravel()), for_kernel(out.ravel())
+        kernels.activation_backward(*vectors, activation_number(activation))
+    else:
+        backward = np.multiply if keeps_slope(activation) else _BACKWARDS[activation]
+        for kept_tile, dy_tile, out_tile in _tiles(None, kept, dy, out):
+            dx = _room(out_tile)
+            backward(widened(kept_tile), widened(dy_tile), out=dx)
+            _round(dx, out_tile)
+    return out
 
 
 def leaky(signs: Array, x: Array, negative_slope: float) -> Array:

@@ -44,9 +44,7 @@ class Activation(Layer):
         return activated(x, None, self.function, call, x if overwritten else empty(x.shape, x.dtype, namespace(x)))
 
     def backward_input(self, context: Any, dy: Array) -> Array:
-        dx = empty(dy.shape, dy.dtype, namespace(dy))
-        activation_backward(context, dy, self.function, dx)
-        return dx
+        return activation_backward(context, dy, self.function, empty(dy.shape, dy.dtype, namespace(dy)))
 
     def _declare(self) -> Declaration:
         return _elementwise(self._define)
@@ -224,8 +222,7 @@ class SoftCap(Layer):
 
     def backward_input(self, context: Any, dy: Array) -> Array:
         dx = empty(dy.shape, dy.dtype, namespace(dy))
-        activation_backward(_scaled(context, 1 / self.limit), dy, "tanh", dx)
-        return dx
+        return activation_backward(_scaled(context, 1 / self.limit), dy, "tanh", dx)
 
     def _declare(self) -> Declaration:
         return Declaration(self._define, is_differentiable=True, mixes="nothing", packs=True, role="cap")

@@ -252,8 +252,7 @@ class MixtureOfExperts(Layer):
         if self.gated:
             dhidden = swiglu_backward(kept, dhidden, self.activation)
         elif self.activation != "identity":
-            after, dhidden = dhidden, _like(hidden, self.hidden)
-            activation_backward(kept, after, self.activation, dhidden)
+            dhidden = activation_backward(kept, dhidden, self.activation, _like(hidden, self.hidden))
         inputs = {"router": rows, "up": arrived, "down": hidden}
         return Prepared(routing.tokens, dispatch, inputs, {"router": dlogits, "up": dhidden, "down": dresults}), dy
 

@@ -134,9 +134,7 @@ class Linear(Layer):
         """Return the gradient of x W + b, given that of the result and what the activation has kept."""
         if kept is None:
             return dy
-        dz = empty(dy.shape, dy.dtype, namespace(dy))
-        activation_backward(kept, dy, self.activation, dz)
-        return dz
+        return activation_backward(kept, dy, self.activation, empty(dy.shape, dy.dtype, namespace(dy)))
 
     def _initialise_transposed(self, generator: Any, shape: tuple[int, ...]) -> Array:
         return self.initialise(generator, shape[::-1]).T

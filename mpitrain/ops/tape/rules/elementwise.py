@@ -333,9 +333,7 @@ def _compute_through(dy: Array, y: Array, activation: str) -> Array:
         # Into a large temporary NumPy would multiply with swapped factors, which rounds complex numbers otherwise.
         derivative = _SLOPES[activation](y)
         return dy * derivative
-    dx = empty(y.shape, y.dtype, namespace(y))
-    activation_backward(y, dy, activation, dx)
-    return dx
+    return activation_backward(y, dy, activation, empty(y.shape, y.dtype, namespace(y)))
 
 
 through: Function = primitive(
