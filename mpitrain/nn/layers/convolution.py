@@ -44,6 +44,9 @@ class Convolution(Windowed):
         weight = Parameter("weight", (*kernel, self.inputs // self.groups, self.outputs), self.initialise)
         return (weight, Parameter("bias", (self.outputs,), zeros)) if self.bias else (weight,)
 
+    def flops(self, x_shape: tuple[int, ...], y_shape: tuple[int, ...]) -> float:
+        return 2 * self.inputs // self.groups * super().flops(x_shape, y_shape)
+
     def take_bias(self, dy: Array, accumulate: bool) -> None:
         """Overwrite its gradient, or add to it, if there is one."""
         if self.bias:
@@ -106,9 +109,6 @@ class Conv2d(Convolution):
     ):
         window = Window.of(kernel, stride, padding, dilation, padding_mode)
         super().__init__(inputs, outputs, window, groups, bias, initialise)
-
-    def flops(self, x_shape: tuple[int, ...], y_shape: tuple[int, ...]) -> float:
-        return 2 * self.window.places * self.inputs // self.groups * math.prod(y_shape)
 
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
         bias = self.values["bias"] if self.bias else None
@@ -213,9 +213,6 @@ class Conv3d(Convolution, OnVolumes):
     ):
         OnVolumes.__init__(self, kernel, stride, padding, dilation, padding_mode)
         super().__init__(inputs, outputs, self.window, groups, bias, initialise)
-
-    def flops(self, x_shape: tuple[int, ...], y_shape: tuple[int, ...]) -> float:
-        return 2 * math.prod(self.kernel) * self.inputs // self.groups * math.prod(y_shape)
 
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
         self._check_axes(x, self.inputs)

@@ -42,9 +42,6 @@ class MaxPool2d(Windowed):
         if max(self.window.kernel) > 16:
             raise ValueError(f"window must be at most 16 pixels down and across, found {self.window.kernel}")
 
-    def flops(self, x_shape: tuple[int, ...], y_shape: tuple[int, ...]) -> float:
-        return self.window.places * math.prod(y_shape)
-
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
         y, winner = max_pool(x, self.window)
         return y, (x.shape, winner)
@@ -101,9 +98,6 @@ class AveragePool2d(Windowed):
     def __init__(self, window: int | Pair, stride: int | Pair | None = None, padding: int | Pair = 0):
         self.window = pooled(window, stride, padding)
 
-    def flops(self, x_shape: tuple[int, ...], y_shape: tuple[int, ...]) -> float:
-        return self.window.places * math.prod(y_shape)
-
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
         return average_pool(x, self.window), x.shape
 
@@ -146,9 +140,6 @@ class VolumePool(OnVolumes):
         super().__init__(triple("window", window, 1), window if stride is None else stride, padding)
         if any(2 * padding > kernel for padding, kernel in zip(self.padding, self.kernel, strict=True)):
             raise ValueError(f"padding must be at most half the window {self.kernel}, found {self.padding}")
-
-    def flops(self, x_shape: tuple[int, ...], y_shape: tuple[int, ...]) -> float:
-        return math.prod(self.kernel) * math.prod(y_shape)
 
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
         self._check_axes(x)

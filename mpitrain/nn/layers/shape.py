@@ -73,6 +73,9 @@ class Windowed(Marked):
     def _needs_mask(self) -> bool:
         return super()._needs_mask and has_wide_window(self)
 
+    def flops(self, x_shape: tuple[int, ...], y_shape: tuple[int, ...]) -> float:
+        return math.prod(window.places for window in self._windows()) * math.prod(y_shape)
+
     def mask_after(self, mask: Array | None) -> Array | None:
         if mask is None or not self._needs_mask:
             return mask

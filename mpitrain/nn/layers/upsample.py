@@ -1,5 +1,6 @@
 """Upsampling: the way back to a finer grid. The sides grow one after the other, so any number of them is one case."""
 
+import math
 from typing import Any, Literal, Self
 
 import numpy as np
@@ -39,6 +40,9 @@ class Upsample(Windowed):
         if mode not in SIDES:
             raise ValueError(f"mode {mode!r}: expected one of {', '.join(SIDES)}")
         self.factor, self.mode = int(factor), mode
+
+    def flops(self, x_shape: tuple[int, ...], y_shape: tuple[int, ...]) -> float:
+        return math.prod(y_shape)
 
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
         name, sides = self.path or "Upsample", SIDES[self.mode]
