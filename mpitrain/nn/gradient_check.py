@@ -23,7 +23,7 @@ import numpy as np
 from mpitrain.base.array import Array, to_host
 from mpitrain.nn.container import descendants, joined, put_off
 from mpitrain.nn.hooks import drop_own_forwards, hooked
-from mpitrain.nn.layer import Call, Later, Layer
+from mpitrain.nn.layer import BOUND_ARRAYS, Call, Later, Layer
 from mpitrain.nn.layout import Layout
 from mpitrain.nn.modules.outline import Inlined
 from mpitrain.nn.notes import annotate
@@ -90,7 +90,7 @@ def check_gradients(layer: Layer, x: Any, *, mask: Array | None = None, seed: in
 
 def _unbound_copy(layer: Layer) -> Layer:
     """Return a deep copy without the arrays that are bound to it, which may be large, sharded or on a device."""
-    bound = (getattr(part, name) for _, part in descendants(layer) for name in ("values", "gradients", "running"))
+    bound = (getattr(part, name) for _, part in descendants(layer) for name in BOUND_ARRAYS)
     return deepcopy(layer, {id(arrays): Layer.values for arrays in bound})
 
 

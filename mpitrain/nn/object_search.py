@@ -29,15 +29,12 @@ import numpy as np
 from mpitrain.base.array import namespace
 from mpitrain.base.process.assignments import globals_of
 from mpitrain.base.process.ownership import Owner, is_ours, owner_of, package_of
-from mpitrain.nn.layer import Layer
+from mpitrain.nn.layer import BOUND_ARRAYS, Layer
 from mpitrain.nn.state_encoding import attributes_of
 from mpitrain.ops.tape.traced import Traced
 
 MOST_OBJECTS, MOST_ITEMS = 20_000, 1_000
 """The most objects that are followed, the nearest first; and the most items of one list or dict."""
-
-BOUND = ("values", "gradients", "running")
-"""The attributes of a layer that hold a trainer's arrays."""
 
 PLAIN = (int, float, complex, str, bytes, type(None), np.generic, ModuleType)
 
@@ -97,7 +94,7 @@ def _packages_with_layers(base: type) -> set[str]:
 
 
 def _attributes_of(thing: Any) -> dict[str, Any]:
-    omitted = BOUND if isinstance(thing, Layer) else ()
+    omitted = BOUND_ARRAYS if isinstance(thing, Layer) else ()
     return {name: value for name, value in attributes_of(thing).items() if name not in omitted}
 
 

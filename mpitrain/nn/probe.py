@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 
 from mpitrain.nn.container import copied, descendants
-from mpitrain.nn.layer import UNBOUND, Layer
+from mpitrain.nn.layer import BOUND_ARRAYS, UNBOUND, Layer
 from mpitrain.nn.layout import Layout
 
 
@@ -16,7 +16,7 @@ def probe_of(model: Layer, is_random: Callable[[str], bool] = lambda unit: False
 
     Zeros that nobody writes take no memory.
     """
-    bound = (vars(layer).get(name) for _, layer in descendants(model) for name in ("values", "gradients", "running"))
+    bound = (vars(layer).get(name) for _, layer in descendants(model) for name in BOUND_ARRAYS)
     left_out: dict[int, Any] = {id(arrays): UNBOUND for arrays in bound if hasattr(arrays, "keys")}
     try:
         probe = deepcopy(model, left_out)

@@ -22,7 +22,7 @@ from mpitrain.base.array import Array
 from mpitrain.errors import UsageError
 from mpitrain.nn.container import Container, own_lists
 from mpitrain.nn.declaration import Declaration, TorchName
-from mpitrain.nn.layer import RECORDING, UNBOUND, Call, Finished, Hook, Later, Layer, Parameter
+from mpitrain.nn.layer import BOUND_ARRAYS, RECORDING, UNBOUND, Call, Finished, Hook, Later, Layer, Parameter
 from mpitrain.nn.modules.calls import call_module
 from mpitrain.nn.modules.masks import forward_with_masks
 from mpitrain.nn.modules.module_backward import run_backward
@@ -35,7 +35,6 @@ from mpitrain.ops.tape.traced import Operand, constant, plain
 LONG = 256
 """Items. A longer list or dict that begins with a number or a text is data, and is not searched for layers."""
 
-ARRAYS = ("values", "gradients", "running")
 OWN_METHODS = frozenset(
     """
     adds at backward backward_input backward_weights bind buffers children is_trainable parameters place
@@ -193,9 +192,9 @@ class Module(Inlined):
                 raise refusal(f"{name} is a Weight, and would be replaced by an array: {write}")
             if value is not None and vars(old).get("values"):
                 raise refusal(f"{name} is a Weight, and would be replaced by a constant that does not learn: {write}")
-        has_layers = name in (*ARRAYS, "path", "forward") and any(_layers_in(name, value))
+        has_layers = name in (*BOUND_ARRAYS, "path", "forward") and any(_layers_in(name, value))
         is_no_method = name in OWN_METHODS and (isinstance(value, Layer) or not callable(value))
-        if has_layers or is_no_method or (name in ARRAYS and not isinstance(value, Mapping)):
+        if has_layers or is_no_method or (name in BOUND_ARRAYS and not isinstance(value, Mapping)):
             raise refusal(f"self.{name}: every layer has an attribute of this name, expected another; rename it")
         if isinstance(value, Parameter):
             raise refusal(f"self.{name} is a Parameter, expected nn.Weight(shape, initialise) in a Module")
@@ -346,7 +345,7 @@ def _takes_several(code: Callable[..., Any]) -> bool:
 def _held_by(module: Module) -> Iterator[tuple[str, Layer]]:
     """Yield the layers in the attributes of a module, with their paths."""
     for name, value in vars(module).items():
-        if not name.startswith("_Module__") and name not in ARRAYS:
+        if not name.startswith("_Module__") and name not in BOUND_ARRAYS:
             yield from _layers_in(name, value)
 
 

@@ -20,7 +20,7 @@ import numpy as np
 
 from mpitrain.base.process.assignments import globals_of
 from mpitrain.base.process.ownership import Owner, is_ours, owner_of, package_of
-from mpitrain.nn.layer import Layer
+from mpitrain.nn.layer import BOUND_ARRAYS, Layer
 from mpitrain.nn.notes import is_built_in
 from mpitrain.nn.replay.proxy import Proxy
 
@@ -30,7 +30,6 @@ MOST_ITEMS, MOST_BYTES = 256, 64 << 10
 DEPTH = 5
 """How many references the watch follows from a layer or a loss."""
 
-BOUND = ("values", "gradients", "running")
 PASSES = ("__call__", "forward", "backward", "prepare_backward", "backward_input", "backward_weights")
 GENERATORS = (np.random.Generator, np.random.RandomState, random.Random)
 
@@ -125,7 +124,7 @@ class Settings:
         for key in [key for key in own if key == "__call__" or not key.startswith(("__", "_Module__outline"))]:
             is_private = key.startswith(("_Module__", "_conditions"))
             is_private |= is_built_in(thing) and key.startswith(("_", "initialise"))
-            is_bound = is_layer and key in BOUND  # the record reads their numbers anew
+            is_bound = is_layer and key in BOUND_ARRAYS  # the record reads their numbers anew
             if not is_bound or (key == "values" and own[key]):
                 self._watch(f"{name}.{key}", partial(own.get, key), 0 if is_private or is_bound else depth)
         if is_layer and isinstance(own.get("values"), dict):
