@@ -237,14 +237,11 @@ class DeferredLogits:
         elif later is None or not learns:
             dx = self._back(self._again(), accumulate, input_gradient)
         else:
-            later.append(partial(self._put_off_weights, accumulate, finished))
+            later.append(partial(self.backward, accumulate, finished, input_gradient=False, later=None))
             return self._back(self._again(), accumulate, True, weights=False) if input_gradient else None
         if learns and finished is not None:
             finished("")
         return dx
-
-    def _put_off_weights(self, accumulate: bool, finished: Finished | None) -> None:
-        self.backward(accumulate, finished, False, None)
 
     def _choose(self, labels: np.ndarray, ignore: int | None) -> None:
         """Find the rows that count, and cut them into chunks: equally many on all ranks that share the head."""

@@ -281,11 +281,6 @@ def set_generator_state(generator: Any, state: Any) -> None:
         generator.set_state(sys.modules["torch"].ByteTensor(state))
 
 
-def _reseed(generator: Any, salt: int) -> None:
-    """Reseed a generator from its current state and a `salt`, so that it does not repeat earlier numbers."""
-    seed_generator(generator, int(digest_of([generator_state(generator), salt]), 16))
-
-
 def seed_generator(generator: Any, seed: int) -> None:
     """Seed a random generator of NumPy, Python or PyTorch: any object for which `generator_state` gives a state."""
     if isinstance(generator, np.random.Generator):
@@ -775,7 +770,7 @@ class Attributes:
     def reseed(self, names: Collection[str], salt: int) -> None:
         """Seed the generators of some `names` by their states and a `salt`, so that they repeat nothing."""
         for generator in self.walked([name for name in self.names() if name in names]).generators:
-            _reseed(generator, salt)
+            seed_generator(generator, int(digest_of([generator_state(generator), salt]), 16))
 
     def forget_traced(self) -> None:
         """Reset or delete each attribute that had no arrays at first and now holds a module's traced results."""
