@@ -66,7 +66,7 @@ def column_sums(x: Array) -> Array:
     if namespace(x) is not np:
         return _sums_on_device("column_sums", (x,), (), (1 + 2 * x.shape[-1],))
     rows, width = x.shape
-    shift = widened(x[:SAMPLE]).mean(axis=0, dtype=np.float64).astype(_wide(x)) if rows else np.zeros(width)
+    shift = widened(x[:SAMPLE]).mean(axis=0, dtype=np.float64).astype(wide_type(x.dtype)) if rows else np.zeros(width)
     first, second = sums = np.zeros((2, width))
     if kernels := compiled(shift, halves=(x,)):
         kernels.column_sums(for_kernel(x), shift, None, sums)
@@ -137,15 +137,14 @@ def slope_sums(x: Array, dy: Array, by: Moments) -> Array:
     first, second = sums = np.zeros((2, width))
     if kernels := compiled(halves=(x, dy)):
         kernels.column_sums(for_kernel(x), by.mean.astype(np.float32), for_kernel(dy), sums)
-        second *= by.scale
-        return sums
-    means, scratch = _repeated(by.mean, x), _scratch(x)
-    for numbers, slopes in _tiles(x, dy):
-        products = _like(numbers, scratch)
-        first += _column_sum(slopes, width)
-        np.subtract(numbers, means[: numbers.shape[1]], out=products, dtype=products.dtype)
-        np.multiply(products, slopes, out=products)
-        second += _column_sum(products, width)
+    else:
+        means, scratch = _repeated(by.mean, x), _scratch(x)
+        for numbers, slopes in _tiles(x, dy):
+            products = _like(numbers, scratch)
+            first += _column_sum(slopes, width)
+            np.subtract(numbers, means[: numbers.shape[1]], out=products, dtype=products.dtype)
+            np.multiply(products, slopes, out=products)
+            second += _column_sum(products, width)
     second *= by.scale
     return sums
 
@@ -180,7 +179,7 @@ def gradient(
         factors = np.array([constant, by_x, factor], np.float32)
         kernels.scale_columns(for_kernel(x), for_kernel(dy), factors, for_kernel(dx))
         return dx
-    scratch = _scratch(x, 1 if x.dtype == _wide(x) else 2)
+    scratch = _scratch(x, 1 if x.dtype == wide_type(x.dtype) else 2)
     by_dys, by_xs, constants = (_repeated(vector, x) for vector in (factor, by_x, constant))
     for numbers, slopes, result in _tiles(x, dy, dx):
         width = numbers.shape[1]
@@ -249,13 +248,13 @@ def _together(width: int) -> int:
 
 def _repeated(vector: Array, x: Array) -> Array:
     """One number a column, for all that a tile takes as one row; in the type of the arithmetic."""
-    return np.tile(vector.astype(_wide(x)), _together(x.shape[1]))
+    return np.tile(vector.astype(wide_type(x.dtype)), _together(x.shape[1]))
 
 
 def _scratch(x: Array, tiles: int = 1) -> Array:
     """Room for a tile, or for each of several."""
     length = min(max(TILE, _together(x.shape[1]) * x.shape[1]), x.size)
-    return empty((length,) if tiles == 1 else (tiles, length), _wide(x))
+    return empty((length,) if tiles == 1 else (tiles, length), wide_type(x.dtype))
 
 
 def _like(tile: Array, scratch: Array) -> Array:
@@ -265,10 +264,5 @@ def _like(tile: Array, scratch: Array) -> Array:
 
 def _column_sum(tile: Array, width: int) -> Array:
     """Of a tile, the sums of each column as float64; BLAS sums faster than `sum(axis=0)`."""
-    ones = np.ones(len(tile), _wide(tile))
+    ones = np.ones(len(tile), wide_type(tile.dtype))
     return (ones @ tile).reshape(-1, width).sum(axis=0, dtype=np.float64)
-
-
-def _wide(array: Array) -> np.dtype[Any]:
-    """The type of the arithmetic."""
-    return wide_type(array.dtype)
