@@ -83,13 +83,11 @@ def input_gradient(dy: Array, weight: Array, window: Window, groups: int, shape:
         for images in parts(max(dx, dy, key=np.size), WIDENED):
             cast(input_gradient(widened(dy[images]), weight, window, groups, dx[images].shape), dx[images])
         return dx
-    if window.mode != ZEROS:
-        if back is None:
-            return _gradient_with_border(dy, weight, window, groups, shape)
-        return correlate(dy, swapped(weight, groups)[::-1, ::-1], back, groups)
-    if kernels:
+    if adds_border:
+        return _gradient_with_border(dy, weight, window, groups, shape)
+    if window.mode == ZEROS and kernels:
         return compiled_convolution.input_gradient(kernels, np.ascontiguousarray(dy), weight, window, shape)
-    if _goes_direct(dy, weight, groups):
+    if window.mode == ZEROS and _goes_direct(dy, weight, groups):
         return direct_input_gradient(dy, weight, window, shape)
     if back is not None:
         # Itself a correlation, with the kernel turned round: quicker, as it adds up in the product.
