@@ -135,12 +135,7 @@ def _cast_on_cpu(x: Array, out: Array) -> None:
         kernels.cast(for_kernel(x), for_kernel(out))
         return
     twice = x.dtype == np.float64 and out.dtype.itemsize == 2
-    middle = empty((min(TILE, len(x)),), np.float32) if twice else None
     with np.errstate(over="ignore"):
         for start in range(0, len(x), TILE):
             tile = slice(start, start + TILE)
-            part = x[tile]
-            if middle is not None:
-                part = middle[: len(part)]
-                part[...] = x[tile]
-            out[tile] = part
+            out[tile] = x[tile].astype(np.float32) if twice else x[tile]
