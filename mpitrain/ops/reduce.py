@@ -12,7 +12,7 @@ import numpy as np
 
 from mpitrain.base.array import Array, namespace, towards
 from mpitrain.ops.cast import widened
-from mpitrain.ops.launch import launch, type_name
+from mpitrain.ops.launch import PACK, THREADS, launch, type_name
 
 OPS: Mapping[str, Callable[..., Any]] = {"sum": np.add, "prod": np.multiply, "min": np.minimum, "max": np.maximum}
 
@@ -20,11 +20,8 @@ FLOATS = ("float64", "float32", "float16", "bfloat16")
 DTYPES = (*FLOATS, "int32", "int64")
 """What a device can reduce; the floats can be weighted too."""
 
-THREADS = 256  # of a block
 MOST_BLOCKS = 256
 """Two to a multiprocessor of the largest: enough for most of its bandwidth, and the rest is free for computation."""
-
-BYTES_OF_A_THREAD = 16
 
 
 def combine(own: Array, incoming: Array, op: str) -> None:
@@ -98,7 +95,7 @@ def move_many(groups: Sequence[Sequence[Move]]) -> None:
     for group in groups:
         rest, like = on_device[start:], group[0].target
         longest = int(table[start : start + len(group), 2].max()) * like.itemsize
-        blocks = min(max(1, 4 * MOST_BLOCKS // len(group)), -(-longest // (THREADS * BYTES_OF_A_THREAD)))
+        blocks = min(max(1, 4 * MOST_BLOCKS // len(group)), -(-longest // (THREADS * PACK)))
         launch(xp, "reduce.cu", f"moves_{type_name(like.dtype)}", (blocks, len(group)), THREADS, (rest,))
         start += len(group)
 
@@ -112,13 +109,9 @@ def check(name: str, dtype: np.dtype[Any]) -> None:
 
 def _launch(name: str, like: Array, *arguments: Any) -> None:
     check(name, like.dtype)
-    count = like.size
-    if count == 0:
-        return  # a grid of no blocks cannot be launched
-    blocks = min(MOST_BLOCKS, -(-like.nbytes // (THREADS * BYTES_OF_A_THREAD)))
-    launch(
-        namespace(like), "reduce.cu", f"{name}_{type_name(like.dtype)}", blocks, THREADS, (*arguments, np.int64(count))
-    )
+    blocks = min(MOST_BLOCKS, -(-like.nbytes // (THREADS * PACK)))
+    kernel = f"{name}_{type_name(like.dtype)}"
+    launch(namespace(like), "reduce.cu", kernel, blocks, THREADS, (*arguments, np.int64(like.size)))
 
 
 def _number(like: Array, value: float) -> np.generic:
