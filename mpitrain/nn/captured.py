@@ -4,6 +4,7 @@ A capture looks into modules, and into the layers that declare `captures`. Each 
 the record, so its code runs in every replay, and may do what it likes with the numbers.
 """
 
+from dataclasses import dataclass
 from inspect import isfunction
 from typing import Any
 
@@ -13,13 +14,11 @@ from mpitrain.nn.declaration import declaration_of
 from mpitrain.nn.layer import Call, Layer
 
 
+@dataclass(eq=False, slots=True)
 class LayerContext:
     """Holds the context of a layer, so that a capture takes it as one value."""
 
-    __slots__ = ("value",)
-
-    def __init__(self, value: Any):
-        self.value = value
+    value: Any
 
 
 class OpaqueLayer:

@@ -20,6 +20,7 @@ import numpy as np
 
 from mpitrain.base import native
 from mpitrain.base.memory import empty
+from mpitrain.base.process import set_to
 from mpitrain.base.process.capturing import CAPTURE
 from mpitrain.errors import UsageError
 from mpitrain.nn.replay.proxy import ArrayProxy, FunctionProxy, Proxy, real
@@ -135,15 +136,13 @@ class Capture:
     @contextmanager
     def opened(self) -> Iterator[None]:
         """List the operations of the code in the `with` block."""
-        token = CAPTURE.set(self)
         try:
-            yield
+            with set_to(CAPTURE, self):
+                yield
         except Exception as error:
             if self.fault:  # which has probably caused it
                 raise UsageError(f"{self.fault}; omit graphs") from error
             raise
-        finally:
-            CAPTURE.reset(token)
         if self._raised_at:
             self.spoil("an exception from here is caught, which is a branch on the numbers", self._raised_at)
         for key, (array, line) in self.constants.items():
@@ -239,14 +238,12 @@ class Capture:
 
     def _run(self, function: Callable[..., Any], arguments: tuple[Any, ...], options: Mapping[str, Any]) -> Any:
         """Call a function on the values of its arguments, outside the capture."""
-        token = CAPTURE.set(None)
         try:
-            return function(*mapped(real, arguments), **mapped(real, options))
+            with set_to(CAPTURE, None):
+                return function(*mapped(real, arguments), **mapped(real, options))
         except (ArithmeticError, LookupError, RuntimeError, ValueError):
             self._raised_at = users_line()
             raise
-        finally:
-            CAPTURE.reset(token)
 
     def _proxy(self, value: Any, base: Symbol | None = None, is_private: bool = False) -> Proxy:
         kind = ArrayProxy if isinstance(value, NUMBERS) else FunctionProxy if callable(value) else Proxy
