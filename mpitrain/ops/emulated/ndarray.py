@@ -85,6 +85,7 @@ def bytes_at(address: int, nbytes: int) -> np.ndarray[Any, Any]:
 
 SAME = ("dtype", "shape", "ndim", "size", "nbytes", "itemsize", "strides", "flags")
 VIEWS = ("T", "real", "imag")
+READS = ("__float__", "__int__", "__bool__", "item", "tolist", "tobytes")  # they bring numbers to the host
 METHODS = """
     all any argmax argmin argsort astype clip conj copy cumprod cumsum diagonal dot flatten max mean min nonzero
     partition prod ravel repeat reshape round searchsorted squeeze std sum swapaxes take trace transpose var view
@@ -152,33 +153,6 @@ class ndarray(NDArrayOperatorsMixin):
             "Implicit conversion to a NumPy array is not allowed. "
             "Please use `.get()` to construct a NumPy array explicitly."
         )
-
-    def __float__(self) -> float:
-        _waits()
-        return float(self._host)
-
-    def __int__(self) -> int:
-        _waits()
-        return int(self._host)
-
-    def __bool__(self) -> bool:
-        _waits()
-        return bool(self._host)
-
-    def item(self, *index: Any) -> Any:
-        """One number, as Python's."""
-        _waits()
-        return self._host.item(*index)
-
-    def tolist(self) -> Any:
-        """All numbers, as Python's."""
-        _waits()
-        return self._host.tolist()
-
-    def tobytes(self) -> bytes:
-        """All bytes."""
-        _waits()
-        return self._host.tobytes()
 
     # What it is
 
@@ -265,6 +239,14 @@ def _view(name: str) -> property:
     return property(lambda self: ndarray._of(getattr(self._host, name)))
 
 
+def _read(name: str) -> Any:
+    def method(self: ndarray, *args: Any) -> Any:
+        _waits()
+        return getattr(self._host, name)(*args)
+
+    return method
+
+
 def _method(name: str) -> Any:
     function = getattr(np.ndarray, name)
 
@@ -279,6 +261,8 @@ for _name in SAME:
     setattr(ndarray, _name, _same(_name))
 for _name in VIEWS:
     setattr(ndarray, _name, _view(_name))
+for _name in READS:
+    setattr(ndarray, _name, _read(_name))
 for _name in METHODS:
     setattr(ndarray, _name, _method(_name))
 
