@@ -56,10 +56,8 @@ def record_result(result: Any, work: Work, arguments: tuple[Any, ...]) -> None:
     """The same for work that gives new memory: when it is done again, what comes goes to the memory of now."""
     if _recorded is None:
         return
-    if isinstance(result, tuple | list):
-        found, news = result, [_is_new(part, arguments) for part in result]
-    else:
-        found, news = (result,), [_is_new(result, arguments)]
+    found = result if isinstance(result, tuple | list) else (result,)
+    news = [_is_new(part, arguments) for part in found]
     if not any(news):
         return
 

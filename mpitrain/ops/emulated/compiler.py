@@ -15,7 +15,6 @@ import re
 import shutil
 import subprocess
 import tempfile
-from collections.abc import Iterator
 from pathlib import Path
 
 from mpitrain.errors import UsageError
@@ -52,9 +51,13 @@ def library(code: str) -> ctypes.CDLL:
     flags = (*FLAGS, *os.environ.get("MPITRAIN_KERNEL_FLAGS", "").split())
     key = hashlib.sha256(repr((text, flags, compiler, age, platform.machine())).encode()).hexdigest()[:32]
     built = cache() / f"{key}.so"
-    with _alone(built):
-        if not built.exists():
-            _build([compiler, *flags], text, built)
+    if not built.exists():
+        with open(built.with_suffix(".lock"), "w") as lock:
+            # One process at a time. Where the file system knows no locks each builds, and the last one's library stays.
+            with contextlib.suppress(OSError):
+                fcntl.flock(lock, fcntl.LOCK_EX)
+            if not built.exists():
+                _build([compiler, *flags], text, built)
     return ctypes.CDLL(str(built))
 
 
@@ -92,15 +95,3 @@ def _run(command: list[str]) -> str:
     if ended.returncode:
         raise RuntimeError(f"g++ refuses the kernel:\n{ended.stderr}")
     return ended.stdout
-
-
-@contextlib.contextmanager
-def _alone(built: Path) -> Iterator[None]:
-    """One process at a time. Where the file system knows no locks each builds, and the last one's library stays."""
-    if built.exists():
-        yield
-        return
-    with open(built.with_suffix(".lock"), "w") as file:
-        with contextlib.suppress(OSError):
-            fcntl.flock(file, fcntl.LOCK_EX)
-        yield

@@ -3,7 +3,7 @@
 import platform
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from types import SimpleNamespace
 from typing import Any
 
@@ -12,7 +12,7 @@ from mpitrain.ops.emulated import _limits, capture
 MULTIPROCESSORS = 2  # few, so that grids are small; a GPU has a hundred
 
 
-class Device:
+class Device(AbstractContextManager["Device"]):
     """The one device, number 0. Entering it changes nothing."""
 
     def __init__(self, device: int = 0):
@@ -25,11 +25,8 @@ class Device:
         }
         self.compute_capability = str(_limits.capability)
 
-    def __enter__(self) -> "Device":
-        return self
-
     def __exit__(self, *failure: Any) -> None:
-        return None
+        """Do nothing: entering has changed nothing."""
 
     __hash__ = None  # type: ignore[assignment]  # as CuPy's
 
@@ -46,7 +43,7 @@ class Device:
         """Waits until all is done, which it is."""
 
 
-class Stream:
+class Stream(AbstractContextManager["Stream"]):
     """An order of work; it is done when it is given."""
 
     null: "Stream"
@@ -54,11 +51,8 @@ class Stream:
     def __init__(self, null: bool = False, non_blocking: bool = False):
         self.ptr, self.done = 0, True
 
-    def __enter__(self) -> "Stream":
-        return self
-
     def __exit__(self, *failure: Any) -> None:
-        return None
+        """Do nothing: entering has changed nothing."""
 
     def use(self) -> "Stream":
         """Makes it the current stream."""
