@@ -7,6 +7,7 @@ from functools import partial
 
 import numpy as np
 import pytest
+from states_in_memory import load_state
 
 from mpitrain import virtual
 from mpitrain.data import Features, Form, load
@@ -29,7 +30,7 @@ from mpitrain.training.command.build import build
 from mpitrain.training.command.config import Config
 from mpitrain.training.replica import Replica
 from mpitrain.training.trainer import Trainer
-from mpitrain.training.trainer.state import load_state, state_of
+from mpitrain.training.trainer.state import state_of
 
 pytestmark = pytest.mark.thorough
 

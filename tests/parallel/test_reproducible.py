@@ -7,6 +7,7 @@ import pytest
 from padded import TASK, samples, tagger
 from sequences import WIDTH, WORDS, Sequences, tiny_gpt
 from small_data import SmallData
+from states_in_memory import load_state
 
 from mpitrain import Trainer, virtual
 from mpitrain.analysis.sum_tree import sum_tree
@@ -20,7 +21,7 @@ from mpitrain.parallel.fixed_tree import homes_of, loans
 from mpitrain.parallel.mesh import sides_of
 from mpitrain.testing import assert_equals_serial
 from mpitrain.training.loop.summary import digest
-from mpitrain.training.trainer.state import load_state, state_of
+from mpitrain.training.trainer.state import state_of
 
 
 def with_batch_norm():

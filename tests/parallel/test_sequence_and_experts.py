@@ -9,6 +9,7 @@ import pytest
 from padded import TASK, samples, tagger
 from published import VOCABULARY, OneBatch, batch_for, write_model
 from sequences import WIDTH, WORDS, Sequences, tiny_gpt
+from states_in_memory import load_state
 
 from mpitrain import Trainer, virtual
 from mpitrain.data import Stream
@@ -24,7 +25,7 @@ from mpitrain.parallel.sequence import blocks, pieces_of
 from mpitrain.testing import assert_equals_serial
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.pretrained import PublishedConfig
-from mpitrain.training.trainer.state import load_state, state_of
+from mpitrain.training.trainer.state import state_of
 
 NEW = [
     shown(sides)

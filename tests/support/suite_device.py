@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 from mpi4py import MPI
 from sequences import WIDTH, WORDS, Sequences
+from states_in_memory import load_state
 
 from mpitrain import Trainer
 from mpitrain.data import load
@@ -21,7 +22,7 @@ from mpitrain.parallel.strategies.catalogue import COMPRESSORS
 from mpitrain.training.command.build import build
 from mpitrain.training.command.config import Config
 from mpitrain.training.loop.summary import replicas_alike
-from mpitrain.training.trainer.state import load_state, state_of
+from mpitrain.training.trainer.state import state_of
 
 STEPS = 3
 SMALL = {

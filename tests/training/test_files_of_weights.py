@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+from states_in_memory import load_state
 
 import mpitrain
 from mpitrain import Trainer, UsageError, fit, nn, virtual
@@ -16,7 +17,7 @@ from mpitrain.data import from_dataset
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.models import NUMBERS
 from mpitrain.training.store.checkpoint import open_weights
-from mpitrain.training.trainer.state import load_state, state_of
+from mpitrain.training.trainer.state import state_of
 
 POINTS = np.random.default_rng(0).standard_normal((48, 5)).astype(np.float32)
 ITEMS = list(zip(POINTS, POINTS[:, :2] ** 2, strict=True))

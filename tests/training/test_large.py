@@ -6,6 +6,7 @@ from functools import partial
 
 import numpy as np
 import pytest
+from states_in_memory import load_state
 
 import mpitrain
 from mpitrain import Trainer, UsageError, init, virtual
@@ -24,7 +25,7 @@ from mpitrain.training.loop.summary import digest
 from mpitrain.training.scoring import evaluation
 from mpitrain.training.store import checkpoint, rank_files
 from mpitrain.training.store.checkpoint import Origin, Weights, Writer, newest_in
-from mpitrain.training.trainer.state import load_state, state_of
+from mpitrain.training.trainer.state import state_of
 
 POINTS = np.random.default_rng(0).normal(size=(20, 600)).astype(np.float32)
 SAMPLES = Features("points", 3, POINTS[:10], np.arange(10) % 3, POINTS[10:], np.arange(10) % 3)

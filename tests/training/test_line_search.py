@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 from fields import Fields, mixed_network
 from sequences import Sequences, tiny_gpt
+from states_in_memory import load_state
 
 from mpitrain import Network, Trainer, nn, virtual
 from mpitrain.data import Graph, Stream
@@ -22,7 +23,7 @@ from mpitrain.parallel import products as over_ranks
 from mpitrain.parallel.footprint import state_numbers
 from mpitrain.testing import assert_equals_serial
 from mpitrain.training.trainer.line_search import _checksum
-from mpitrain.training.trainer.state import load_state, state_of
+from mpitrain.training.trainer.state import state_of
 
 INPUTS = np.random.default_rng(0).standard_normal((23, 3))
 TARGETS = np.sin(INPUTS.sum(axis=1, keepdims=True))

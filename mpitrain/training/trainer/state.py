@@ -60,15 +60,6 @@ def constant_state(trainer: BaseTrainer) -> dict[str, Any]:
     return state
 
 
-def load_state(trainer: BaseTrainer, *states: State) -> list[str]:
-    """Do as `load_saved`, given the states of all ranks, rank 0's first."""
-    left = load_saved(trainer, SavedState(states))
-    for one in trainer.bound_learners.values():
-        if one.writes.is_open:  # a stored state is no write of the program
-            one.writes.begin()
-    return left
-
-
 def load_saved(
     trainer: BaseTrainer,
     saved: SavedState,

@@ -5,6 +5,7 @@ from functools import partial
 import numpy as np
 import pytest
 from fields import Fields, mixed_network, on
+from states_in_memory import load_state
 
 from mpitrain import Trainer, fit, grad, nn
 from mpitrain.data import Stream, load
@@ -16,7 +17,7 @@ from mpitrain.parallel import SHARDED
 from mpitrain.parallel.space.picture import drawn
 from mpitrain.testing import assert_equals_serial
 from mpitrain.training.checks.hardware import Comparisons
-from mpitrain.training.trainer.state import load_state, state_of
+from mpitrain.training.trainer.state import state_of
 
 same = partial(assert_equals_serial, steps=2, global_batch=3)
 thorough = partial(pytest.param, marks=pytest.mark.thorough)

@@ -2,6 +2,7 @@
 
 import numpy as np
 import pytest
+from states_in_memory import load_state
 
 import mpitrain
 from mpitrain import models, nn, virtual
@@ -10,7 +11,7 @@ from mpitrain.parallel import strategy_named
 from mpitrain.parallel.strategies.catalogue import COMPRESSED, STRATEGIES
 from mpitrain.training.store.checkpoint import Checkpoint, Origin, Weights, read
 from mpitrain.training.store.saved_state import SavedState
-from mpitrain.training.trainer.state import load_saved, load_state, state_of
+from mpitrain.training.trainer.state import load_saved, state_of
 from mpitrain.training.weights.saving import MADE_BY
 
 RANDOM = np.random.default_rng(0)

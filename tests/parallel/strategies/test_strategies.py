@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 from refusals import refused
 from safetensors.numpy import load_file
+from states_in_memory import load_state
 
 from mpitrain import virtual
 from mpitrain.base.messages.spelling import as_flags
@@ -22,7 +23,6 @@ from mpitrain.training.command.config import Config
 from mpitrain.training.command.train import run_training
 from mpitrain.training.store.checkpoint import newest_in
 from mpitrain.training.store.run_folder import RunFolder
-from mpitrain.training.trainer.state import load_state
 
 pytestmark = pytest.mark.thorough
 
