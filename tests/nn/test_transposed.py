@@ -85,7 +85,7 @@ def test_padding_that_leaves_nothing_is_named(bench):
     transposed = bench(ConvTranspose2d(1, 1, kernel=2, padding=2))
     with pytest.raises(ValueError) as error:
         transposed.forward(np.zeros((1, 3, 5, 1)))
-    assert str(error.value) == "an image of 3 x 5 pixels with padding (2, 2) gives a result of 0 x 2; use more padding"
+    assert str(error.value) == "an image of 3 x 5 pixels with padding (2, 2) gives a result of 0 x 2; use less padding"
 
 
 def test_flops_are_those_of_the_convolution():

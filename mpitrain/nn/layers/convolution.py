@@ -456,7 +456,7 @@ class ConvTranspose2d(Transposed):
         if min(down, across) < 1:
             raise ValueError(
                 f"an image of {image[0]} x {image[1]} pixels with padding {window.padding} gives a result of {down} x "
-                f"{across}; use more padding"
+                f"{across}; use less padding"
             )
         return down, across
 
