@@ -26,9 +26,8 @@ from mpitrain.launch.hosts import Host, hosts_of
 from mpitrain.launch.job import AskedJob
 from mpitrain.launch.launcher import survey
 from mpitrain.launch.logins import Logins
-from mpitrain.launch.record import JobRecord
+from mpitrain.launch.record import JobRecord, say
 from mpitrain.launch.roll import HOST_LOST
-from mpitrain.launch.supervisor import say
 from mpitrain.launch.times import TIMES, check_scale
 
 SAVES = {"sweep": "save their trials and to end", "compare": "end", "exec": "end"}

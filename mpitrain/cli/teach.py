@@ -123,7 +123,7 @@ def time(path: Path, ranks: str, nbytes: Sizes, plot: Path | None) -> int:
     """Time on real ranks those functions of lesson 3.2 that are right on as many virtual ones: others might hang."""
     from mpitrain.launch.job import AskedJob
     from mpitrain.launch.launcher import survey
-    from mpitrain.launch.supervisor import say
+    from mpitrain.launch.record import say
 
     if lesson_of(path) != 3.2:
         raise UsageError(f"teach time {path}: expected my_sendrecv.py, which `mpitrain teach start 3` writes")

@@ -5,7 +5,6 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.collectives.algorithm import Algorithm, Opaque
 from mpitrain.engines.buffers import flat
 from mpitrain.engines.call import Call
 from mpitrain.engines.execute import NoMessages, StagedPlan
@@ -161,9 +160,6 @@ class SoloWorld(ScheduledWorld):
     def _choose(self, collective: str, nbytes: int, engine: str = "auto", **call: bool) -> Choice:
         choice = choose(collective, nbytes, self.tuning, engines=("mpi",), **call | {"library": False, "once": False})
         return choice._replace(engine=self.engine, runner_up="none")
-
-    def _engine_for(self, algorithm: Algorithm | Opaque, engine: str) -> str:
-        return self.engine if engine == "auto" else engine
 
     def _opaque(self, call: Call, operation: Operation, why: str) -> StagedPlan:
         raise ScheduleError(f"the MPI library cannot run {call.collective} in a process without MPI: use engine mpi")

@@ -5,7 +5,7 @@ before vectors are allocated  assemble                        model_on_mesh.py, 
 before the first step         BoundLearner._set_up            same_model.py, which uses trial.py
 for snapshots of --survive    RunLife.check_room              capacity.py
 in the first steps            Passes, StepLearner.learn       coupling_probes.py, which uses coupling_trial.py
-after each step               Trainer._check_after_step,      diagnosis.py, if the loss or the gradient is not finite
+after each step               Trainer._end_step,              diagnosis.py, if the loss or the gradient is not finite
                               StepLearner.learn
 after an evaluation           TrainingLoop._evaluate          diagnosis.py, if the held-out loss is not finite
 after steps 1, 2, 4 ... last  BaseTrainer._count_steps        same_model.py: the learning rates

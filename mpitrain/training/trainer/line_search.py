@@ -18,16 +18,13 @@ from mpitrain.base.array import Array, to_host
 from mpitrain.base.messages.log import logger
 from mpitrain.data.samples.batch import Batch
 from mpitrain.nn.container import descendants
-from mpitrain.nn.layer import Call, is_plain
+from mpitrain.nn.layer import BOUND_ARRAYS, Call, is_plain
 from mpitrain.ops.tape.traced import flattened, is_array, mapped
 from mpitrain.parallel.strategies.strategy import Exchanged
 from mpitrain.training.batches import Batches, Totals
 from mpitrain.training.trainer.executor import Executor, Results, Step
 from mpitrain.training.trainer.passes import Passes
 from mpitrain.training.trainer.unused import UnusedParameters
-
-BOUND = ("values", "gradients", "running")
-"""The attributes in which a layer has its views of the trainer's vectors."""
 
 NUMBERS = (np.ndarray, np.generic)
 
@@ -116,7 +113,9 @@ class LineSearch(Executor):
     def _circumstances(self, held: HeldBatches) -> bytes:
         """Return a checksum of what a pass depends on. A callback may change attributes, such as a term's weight."""
         layers = (vars(layer) for _, layer in descendants(self.passes.replica.model))
-        public = [value for one in layers for name, value in one.items() if name[:1] != "_" and name not in BOUND]
+        public = [
+            value for one in layers for name, value in one.items() if name[:1] != "_" and name not in BOUND_ARRAYS
+        ]
         settings = [value for value in flattened(public)[0] if is_plain(value) or isinstance(value, NUMBERS)]
         return _checksum([held.checksum, self.strategy.masters, self.passes.replica.buffers, settings])
 
