@@ -26,7 +26,7 @@ TEXT = "Zoë \x00\x7f\xad 你好\r\n" + "".join(pydoc_data.topics.topics.values(
 def test_the_guide_goes_from_a_text_to_a_pipeline(here, capsys):
     Path("book.txt").write_bytes(TEXT.replace("\0", "").encode())
     guide = (Path(__file__).parents[2] / "docs/guides/pretrain-a-gpt.md").read_text("utf-8")
-    commands, program, *_ = re.findall(r"(?s)```\w*\n(.*?)```", guide)
+    commands, program, *_ = re.findall(r"(?s)```\w*\n(.*?)```", guide.partition("## On your own text")[2])
     for line in commands.splitlines():
         assert here(*shlex.split(line)[1:])[0] == 0
     exec(program, {})

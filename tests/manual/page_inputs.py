@@ -1,5 +1,7 @@
 """The files that pages take for the reader's own. One is written before the first step that has its name."""
 
+from pydoc_data.topics import topics
+
 import numpy as np
 from own_files import HEADER, plants, write_photos, write_table
 from page_steps import ROOT
@@ -38,6 +40,7 @@ INPUTS = {
     "photos/": write_photos,
     "fields.nc": write_fields,
     "letters.txt": write_words,
+    "book.txt": text("".join(topics.values())[:30_000]),
     "chats.jsonl": write_words,
     "reviews.csv": write_words,
     "sounds/": write_words,

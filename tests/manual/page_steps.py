@@ -60,6 +60,7 @@ def commands_in(block):
 SUITE_OF_PAGE = {
     "install": "dist",
     "bring-your-pytorch-training": "torch",
+    "pretrain-a-gpt": "torch",
     "fine-tune-a-pretrained-model": "published",
     "train-on-gpus": "cuda",
 }
