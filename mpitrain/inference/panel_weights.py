@@ -24,6 +24,8 @@ Read = Callable[[str], np.ndarray]
 class PanelLinear(Layer):
     """The forward of a `Linear` layer. Its adapter stays apart: the sum would need a wider type than the weight has."""
 
+    positionwise = True
+
     def __init__(self, layer: Linear, read: Read, on_tiles: bool):
         self._weight = Panels(read("weight").T if layer.transposed else read("weight"), on_tiles)
         self._bias, self._activation = read("bias") if layer.bias else None, layer.activation

@@ -179,7 +179,10 @@ def saved_network(
             refuse_torch(run)
         is_of_program = not RunFolder(run).config.exists() and (model is not None or RunFolder(run).saved_steps)
         if is_of_program and model is None:
-            raise UsageError(f"{run}: a run of a model of your own, expected that model: load(folder, model)")
+            raise UsageError(
+                f"{run}: a run of a model of your own, expected that model: load(folder, model) in Python, or "
+                "generate(folder, prompts, model=model)"
+            )
         return None if is_of_program else with_model_of(model_configuration(run), run)
 
     config, checkpoint = agreed(world, options), newest_in(run, world)

@@ -5,6 +5,8 @@
 
 A step's input is one sample without padding, and only attention tells its texts apart. So all texts share each read of
 the weights, and a text can join as soon as another has ended.
+
+That needs layers of which only attention looks at other positions. Any other model gets one whole text in each step.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -28,6 +30,7 @@ from mpitrain.nn.layer import Call
 from mpitrain.nn.layers.activation import SoftCap
 from mpitrain.nn.layers.attention import Attention
 from mpitrain.nn.layers.embedding import LearnedPositions
+from mpitrain.nn.packing import is_divisible
 from mpitrain.nn.positions import Heads, Positions, spans
 from mpitrain.nn.predict import some_parameter
 from mpitrain.ops.attention import Variant
@@ -77,6 +80,7 @@ class Sampler:
 
     Attributes:
         longest: The number of tokens that the model sees; None if there is no limit.
+        uses_cache: Whether a step computes only the new positions. Custom code may look at all, or count them.
     """
 
     def __init__(
@@ -99,7 +103,8 @@ class Sampler:
         self._choice = TokenChoice(settings, temperature, top, ends, top_p)
         self._stack = [layer for name, layer in model.layers.items() if not is_reference(name)]
         self._xp, self._seed = namespace(some_parameter(model)), seed
-        self._at_once = 1 if has_custom_code(model) else TEXTS_AT_ONCE  # a custom layer may read `Call.cache`
+        self.uses_cache = not has_custom_code(model) and all(map(is_divisible, layers))
+        self._at_once = TEXTS_AT_ONCE if self.uses_cache else 1
 
     def tokens(self, ids: Sequence[int]) -> Iterator[int]:
         """Yield the tokens that follow one prompt, without end."""
@@ -137,10 +142,22 @@ class Sampler:
 
     def _step(self, texts: Sequence[Continuation]) -> None:
         """Draw one more token for each text."""
-        xp, longest = self._xp, self.longest
+        longest = self.longest
         for text in texts:
             if longest is not None and len(text.seen) > longest:
                 text.seen, text.cache = text.seen[len(text.seen) - longest + longest // 4 :], KeyValueCache()
+        found = self._logits_by_cache(texts) if self.uses_cache else self._logits_of_whole(texts[0])
+        if not all(text.cache.length for text in texts):  # later ids are the model's own
+            raise_bad_index()
+        for text, logits in zip(texts, to_host(found), strict=True):
+            text.cache.length = len(text.seen)
+            token = self._choice.next_token(logits, text.whole, len(text.drawn), text.generator)
+            for tokens in (text.drawn, text.seen, text.whole):
+                tokens.append(token)
+
+    def _logits_by_cache(self, texts: Sequence[Continuation]) -> Array:
+        """Return the logits of each text's next token, from the positions that its cache does not have yet."""
+        xp = self._xp
         call = Call(False, samples=np.arange(1), forgetting=True, cache=texts[0].cache)
         if len(texts) > 1:
             call = call._replace(cache=None, positions=SeveralTexts(texts, xp))
@@ -150,13 +167,14 @@ class Sampler:
             if number == head and x.shape[1] > len(texts):
                 x = x[:, xp.asarray(list(accumulate(len(text.new) for text in texts))) - 1]
             x = layer.forward(x, call)[0]
-        if not all(text.cache.length for text in texts):  # later ids are the model's own
-            raise_bad_index()
-        for text, logits in zip(texts, to_host(x[0]), strict=True):
-            text.cache.length = len(text.seen)
-            token = self._choice.next_token(logits, text.whole, len(text.drawn), text.generator)
-            for tokens in (text.drawn, text.seen, text.whole):
-                tokens.append(token)
+        return x[0]
+
+    def _logits_of_whole(self, text: Continuation) -> Array:
+        """Return the logits of a text's next token as one row, from all tokens that the model sees."""
+        x = self._xp.asarray([text.seen], np.int64)
+        for layer in self._stack:
+            x = layer.forward(x, Call(False, samples=np.arange(1), forgetting=True))[0]
+        return x[:, -1]
 
 
 @native_arguments
