@@ -153,6 +153,17 @@ def test_a_gpt_that_is_no_gpt_2_is_not_exported(tmp_path):
         models.save_pretrained(changed, tmp_path)
 
 
+def test_a_subclass_with_the_name_of_its_layer_is_not_exported(tmp_path):
+    class LayerNorm(mpitrain.nn.LayerNorm):
+        def forward(self, x, call):
+            return super().forward(x + x[..., ::-1], call)
+
+    changed = models.gpt(Size(1, 8, 2, 4))
+    changed.layers["norm"] = LayerNorm(8)
+    with pytest.raises(TypeError, match="with unchanged layers"):
+        models.save_pretrained(changed, tmp_path)
+
+
 def test_a_small_top_p_leaves_only_the_likeliest_token(here):
     here(
         "--model",

@@ -19,7 +19,7 @@ from mpitrain.models.published.files import CONFIG, TOKENIZER, TOKENIZER_CONFIG,
 from mpitrain.models.published.model import Pretrained
 from mpitrain.models.published.source import Published
 from mpitrain.models.recipe import Size
-from mpitrain.nn.container import leaves
+from mpitrain.nn.container import has_custom_code, leaves
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layers.attention import Attention
 from mpitrain.nn.layers.experts import MixtureOfExperts
@@ -80,9 +80,12 @@ def _arguments_of(model: Layer) -> tuple[Size, int, float]:
         vocabulary, width = shapes["embed.weight"]
         size = Size(len(attentions), width, attentions[0].heads, shapes["positions.weight"][0])
         dropout = getattr(layers.get("block1.mlp.body.dropout"), "p", 0.0)
-        if repr(gpt(size, vocabulary, dropout)) == repr(model):
+        if repr(gpt(size, vocabulary, dropout)) == repr(model) and not has_custom_code(model):
             return size, vocabulary, dropout
-    raise TypeError(f"save_pretrained: found a {type(model).__name__}, expected a model from pretrained() or gpt()")
+    raise TypeError(
+        f"save_pretrained: found a {type(model).__name__} that is no GPT-2, expected a model from pretrained() or "
+        "gpt() with unchanged layers; for any other, share the run's weights.safetensors and your code"
+    )
 
 
 def _byte_tokenizer() -> dict[str, Any]:
