@@ -127,7 +127,7 @@ def test_large_fields_are_prepared_and_measured_in_bands(tmp_path, monkeypatch, 
     options = {"target": "y", "kinds": ["images"], **options}
     whole = load(tmp_path / "whole" / "fields.h5", **options)
     monkeypatch.setattr(protocols, "BAND", 4 * 6 * 4)
-    for module in ("loading.assemble", "parsing.stores", "parsing.times", "readers.arrays"):
+    for module in ("loading.assemble", "parsing.stores", "readers.arrays"):
         monkeypatch.setattr(f"mpitrain.data.{module}.SMALL", 64)
     monkeypatch.setattr(caches, "SMALL", 64)
     reads.clear()
