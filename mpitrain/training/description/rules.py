@@ -358,7 +358,7 @@ OWN_MODELS = Trait("a `--strategy` with a model for each replica", "strategy", l
 OWN_PACE = Trait("an asynchronous `--strategy`", "strategy", lambda run: run.exchange.own_pace)
 COMPRESS = given("compress")
 TOPOLOGY = given("topology")
-NO_GRAPH = Trait("a `--strategy` without a graph", "strategy", lambda run: not run.exchange.takes_graph)
+NO_GRAPH = Trait("a `--strategy` without a topology", "strategy", lambda run: not run.exchange.takes_graph)
 OWN_GRAPH = Trait(
     "a `--strategy` with `graph=`", "strategy", lambda run: re.search(r"\bgraph *=", run.options.strategy)
 )
