@@ -41,7 +41,7 @@ QUICK |= {"a2523c3-programs": (), "931fe60-programs": ()}  # test_old_programs.p
 QUICK |= {"b27cdc7-fields": (), "format13": (), "db81d23": ("profiled",), "43d6af1": ("table",)}
 QUICK |= {"b27cdc7-gaps": (), "ba89107": ()}  # test_old_padding.py has these
 QUICK |= {"acee443-padding": ()}  # and test_counted_padding.py this
-QUICK |= {"2c11962": ("table",)}
+QUICK |= {"2c11962": ("table",), "f415e21": ("table",)}
 """The runs since 0.3.0 that `make test` takes. Their others are left to `make test-thorough`."""
 
 ONE_OF_EACH_FORMAT = [
@@ -278,6 +278,7 @@ def test_the_calibration_prices_as_it_did(here):
         ("db81d23", "multiport_swing", "(2.2 us)"),
         ("43d6af1", "recursive_multiplying", "(1.3 us)"),
         ("2c11962", "recursive_doubling", "(1.2 us)"),
+        ("f415e21", "recursive_doubling", "(0.6 us)"),
     ],
 )
 def test_a_later_tuning_table_decides_as_it_did(release, algorithm, time):
@@ -294,6 +295,7 @@ def test_a_later_tuning_table_decides_as_it_did(release, algorithm, time):
         ("db81d23", {"shared": 3.3307616e-06, "mpi": 1.8696365e-05}, (2.619e-06, 7.33e-10, 0)),
         ("43d6af1", {"shared": 2.6804276e-06, "mpi": 1.6360257e-05}, (1.373e-06, 7.226e-10, 1.383e-10)),
         ("2c11962", {"shared": 2.7630498e-06, "mpi": 5.0988348e-05}, (1.143e-06, 8.336e-10, 2.77e-10)),
+        ("f415e21", {"shared": 8.2071527e-07, "mpi": 7.5691473e-06}, (8.456e-07, 1.046e-10, 1.656e-11)),
     ],
 )
 def test_later_calibrations_predict_as_they_did(release, seconds, costs):
