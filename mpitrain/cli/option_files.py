@@ -13,6 +13,7 @@ from mpitrain.base.files.access import NO_GROUP, barriers_before, group_for
 from mpitrain.base.messages.spelling import as_flag, as_flags, flag
 from mpitrain.data import NAMES
 from mpitrain.errors import UsageError
+from mpitrain.launch.environment import environment_rank
 from mpitrain.training.command.config_file import OF_A_FILE, check_format, options_of, read_options
 from mpitrain.training.description.fields import OnResume, declarations
 from mpitrain.training.description.misplaced import EXCHANGING, VALUES, put_in_place
@@ -115,10 +116,18 @@ def run_with_options(resume: Path | None, folder: Path | None) -> Path | None:
     """
     if (written := folder or resume) is not None:
         RunFolder(written).check_is_run()
-    for run in filter(None, (resume, folder)):  # before its options are read, which other users may have written
-        as_flags()(refuse_joined)(RunFolder(run))
+    launched = environment_rank(os.environ)
+    for run in map(RunFolder, filter(None, (resume, folder))):
+        # Other users may have written a joined run's options. Only if these name code must each rank read a manifest.
+        if launched is None or launched.rank == 0 or _names_code(run):
+            as_flags()(refuse_joined)(run)
     has_begun = folder is not None and RunFolder(folder).config.exists() and RunFolder(folder).saved
     return folder if resume is None or has_begun else resume
+
+
+def _names_code(run: RunFolder) -> bool:
+    """Return whether the stored options of a run name a Python file."""
+    return run.config.exists() and ".py" in str(read_options(run.config, str(run.path)))
 
 
 def _stored_and_typed(argument: Argument, run: Path) -> str:

@@ -129,6 +129,18 @@ def test_only_rank_0_reads_the_manifests_of_a_resumed_run(job, tmp_path):
     assert ["manifest.json" in (tmp_path / f"opened-{rank}").read_text() for rank in (0, 1)] == [True, False]
 
 
+@pytest.mark.parametrize("strategy", ["local", "mine.py"])
+def test_all_ranks_refuse_to_resume_a_joined_run_and_none_runs_its_code(job, tmp_path, strategy):
+    assert job(1, "", *SHORT, "--strategy", "local", "--join", "common")[0] == 0
+    (tmp_path / "mine.py").write_text("open('has run', 'w')")
+    config = tmp_path / "common/config.toml"
+    config.write_text(config.read_text().replace('"local"', f'"{strategy}"'))
+    assert f'"{strategy}"' in config.read_text()
+    code, said = job(3, "", "--resume", "common")
+    assert code == 2 and said.count("holds a run that jobs join") == 1, said
+    assert not (tmp_path / "has run").exists()
+
+
 @pytest.mark.parametrize("arguments", [["--help"], ["--version"]])
 def test_help_and_version_start_no_mpi(job, arguments):
     code, said = job(2, "on_import('mpi4py', lambda: os._exit(9))", *arguments)
