@@ -121,5 +121,5 @@ def test_a_run_goes_on_with_another_strategy(run, told, capfd):
         main(["--resume", str(run), "--epochs", "4", "--strategy", "sync", "--progress", "plain"])
     assert capfd.readouterr().err == (
         f"{run}/checkpoints/150: not carried over, since this strategy has none that fits: "
-        "earlier_write, largest_write, message, sent, start, velocity\n"
+        "earlier_write, largest_write, message, peak_lr, sent, start, velocity\n"
     )
