@@ -154,7 +154,7 @@ def test_an_array_of_runs(cluster, submit):
 
 
 def test_jobs_join_one_run_and_one_that_is_warned_comes_back(cluster, submit):
-    options = "--strategy", "diloco", "--join", "common", *LONG[:-2], "--epochs", "1000"
+    options = "--strategy", "diloco", "--join", "common", *LONG[:-4], "--epochs", "1000"
     job, run, log = submit("--jobs", "3", "--nodes", "1", "--no-preflight", *options)
 
     def events(word):
